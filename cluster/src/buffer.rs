@@ -1,7 +1,7 @@
 //! Memory for runs of blocks. It begins at a block boundary, so that direct I/O needs no copy.
 //!
-//! A page fault costs more than a checksum of its page, and the allocator gives large pieces back to the kernel. So the buffers of
-//! streams return to a pool.
+//! A page fault costs more than a checksum of its page, and the allocator gives large pieces back
+//! to the kernel. So the buffers of streams return to a pool.
 //!
 //! Bounds: the pool keeps at most `POOL_BYTES_MAX`, and shrinks with each call of `trim`.
 
@@ -14,7 +14,8 @@ use std::ops::{Deref, DerefMut, RangeInclusive};
 const POOLED_BYTES_MAX: usize = 1 << 20;
 /// The lengths that the pool serves. It has a list for each multiple of `STEP`.
 const POOLED: RangeInclusive<usize> = 64 << 10..=POOLED_BYTES_MAX;
-/// The cache keeps buffers, and counts only their lengths. So they must not be much larger than that.
+/// The cache keeps buffers, and counts only their lengths. So they must not be much larger than
+/// that.
 const STEP: usize = 16 << 10;
 const LISTS: usize = *POOLED.end() / STEP + 1;
 const POOL_BYTES_MAX: usize = 96 << 20;
@@ -25,7 +26,10 @@ struct Pool {
     bytes: usize,
 }
 
-static POOL: Mutex<Pool> = Mutex::new(Pool { lists: [const { Vec::new() }; LISTS], bytes: 0 });
+static POOL: Mutex<Pool> = Mutex::new(Pool {
+    lists: [const { Vec::new() }; LISTS],
+    bytes: 0,
+});
 
 fn list_of(length: usize) -> Option<usize> {
     POOLED.contains(&length).then(|| length.div_ceil(STEP))
@@ -33,7 +37,9 @@ fn list_of(length: usize) -> Option<usize> {
 
 impl Pool {
     fn pop(&mut self, list: usize) -> Option<Vec<u8>> {
-        self.lists[list].pop().inspect(|memory| self.bytes -= memory.len())
+        self.lists[list]
+            .pop()
+            .inspect(|memory| self.bytes -= memory.len())
     }
 }
 
@@ -44,7 +50,8 @@ pub fn trim() {
     drop((pool, freed));
 }
 
-/// Groups neighbouring parts, so that each group fits into a buffer of the pool. A longer part stands alone.
+/// Groups neighbouring parts, so that each group fits into a buffer of the pool. A longer part
+/// stands alone.
 pub fn poolable<T>(parts: &[T], length: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
     let mut rest = parts;
     std::iter::from_fn(move || {
@@ -65,7 +72,8 @@ pub struct Buffer {
 }
 
 impl Buffer {
-    /// Returns a buffer with arbitrary contents. They can be another file's, so the caller must overwrite all of them.
+    /// Returns a buffer with arbitrary contents. They can be another file's, so the caller must
+    /// overwrite all of them.
     pub fn dirty(length: usize) -> Buffer {
         let memory = match list_of(length) {
             Some(list) => {
@@ -74,7 +82,11 @@ impl Buffer {
             }
             None => vec![0; length + BLOCK_SIZE],
         };
-        Buffer { start: memory.as_ptr().addr().wrapping_neg() % BLOCK_SIZE, memory, length }
+        Buffer {
+            start: memory.as_ptr().addr().wrapping_neg() % BLOCK_SIZE,
+            memory,
+            length,
+        }
     }
 
     /// Copies parts into one buffer.
@@ -117,7 +129,9 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let Some(list) = list_of(self.length) else { return };
+        let Some(list) = list_of(self.length) else {
+            return;
+        };
         let mut pool = POOL.lock();
         if pool.bytes + self.memory.len() <= POOL_BYTES_MAX {
             pool.bytes += self.memory.len();
@@ -143,7 +157,10 @@ mod tests {
     #[test]
     fn groups_fit_into_the_pool() {
         let kib = [512, 512, 4, 2048, 0, 4];
-        assert_eq!(Vec::from_iter(poolable(&kib, |kib| kib << 10)), [&[512, 512][..], &[4], &[2048], &[0, 4]]);
+        assert_eq!(
+            Vec::from_iter(poolable(&kib, |kib| kib << 10)),
+            [&[512, 512][..], &[4], &[2048], &[0, 4]]
+        );
     }
 
     #[test]

@@ -1,10 +1,12 @@
-//! The calls of this node that wait for another node's reply. Each protocol encodes its own messages, and decides when it repeats a
-//! call.
+//! The calls of this node that wait for another node's reply. Each protocol encodes its own
+//! messages, and decides when it repeats a call.
 //!
 //! Invariants:
-//! - A call has a number above 0, which this process never uses again. So a late reply matches no other call.
+//! - A call has a number above 0, which this process never uses again. So a late reply matches no
+//!   other call.
 //! - A call gets at most one result: the reply of the one whom it asked, or `None` if it fails.
-//! - No lock is held while a caller gets its result, or is dropped. So the caller may begin another call then.
+//! - No lock is held while a caller gets its result, or is dropped. So the caller may begin another
+//!   call then.
 
 use parking_lot::Mutex;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -25,7 +27,10 @@ struct Waiting<K, R> {
 
 impl<K, R> Default for Calls<K, R> {
     fn default() -> Self {
-        Calls(Mutex::new(Waiting { last: 0, calls: BTreeMap::new() }))
+        Calls(Mutex::new(Waiting {
+            last: 0,
+            calls: BTreeMap::new(),
+        }))
     }
 }
 
@@ -41,7 +46,11 @@ impl<K: PartialEq, R: Send + 'static> Calls<K, R> {
     /// Like `expect`, for a caller that awaits the result.
     pub fn begin(&self, asked: K) -> Call<'_, K, R> {
         let (sender, result) = oneshot::channel();
-        Call { number: self.expect(asked, Box::new(move |reply| drop(sender.send(reply)))), calls: self, result }
+        Call {
+            number: self.expect(asked, Box::new(move |reply| drop(sender.send(reply)))),
+            calls: self,
+            result,
+        }
     }
 
     /// Passes a reply to its call, if that still waits and has asked this sender.
@@ -57,7 +66,9 @@ impl<K: PartialEq, R: Send + 'static> Calls<K, R> {
     pub fn fail(&self, is_lost: impl Fn(&K) -> bool) {
         let lost: BTreeMap<_, _>;
         let mut waiting = self.0.lock();
-        (lost, waiting.calls) = std::mem::take(&mut waiting.calls).into_iter().partition(|(_, (asked, _))| is_lost(asked));
+        (lost, waiting.calls) = std::mem::take(&mut waiting.calls)
+            .into_iter()
+            .partition(|(_, (asked, _))| is_lost(asked));
         drop(waiting);
         lost.into_values().for_each(|(_, on_reply)| on_reply(None));
     }
@@ -93,7 +104,9 @@ impl<K, R> Future for Call<'_, K, R> {
     type Output = Option<R>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<R>> {
-        Pin::new(&mut self.result).poll(context).map(|result| result.ok().flatten())
+        Pin::new(&mut self.result)
+            .poll(context)
+            .map(|result| result.ok().flatten())
     }
 }
 
@@ -115,8 +128,13 @@ mod tests {
         calls.fail(|node| *node == 2);
         assert!(answered.is_waiting() && !lost.is_waiting());
         calls.replied(lost.number, 2, "too late");
-        ["first", "second"].into_iter().for_each(|reply| calls.replied(answered.number, 1, reply));
-        assert_eq!((answered.await, lost.await, calls.waiting()), (Some("first"), None, 1));
+        ["first", "second"]
+            .into_iter()
+            .for_each(|reply| calls.replied(answered.number, 1, reply));
+        assert_eq!(
+            (answered.await, lost.await, calls.waiting()),
+            (Some("first"), None, 1)
+        );
         drop(dropped);
         assert_eq!(calls.waiting(), 0);
     }

@@ -1,10 +1,14 @@
-//! Turns counts of lost packets into the rate of loss of one path, in one direction. It also tracks the path's traffic.
+//! Turns counts of lost packets into the rate of loss of one path, in one direction. It also tracks
+//! the path's traffic.
 //!
-//! The sender measures in *batches* of evenly spaced packets. The rate is the mean of the last batches, without the worst one.
+//! The sender measures in *batches* of evenly spaced packets. The rate is the mean of the last
+//! batches, without the worst one.
 //!
 //! Invariants:
-//! - One short outage causes no rate, because the sender learns of all its lost packets in one batch.
-//! - A full link causes no rate if it delays the packets in a long queue. If its queue is short, only its traffic reveals it.
+//! - One short outage causes no rate, because the sender learns of all its lost packets in one
+//!   batch.
+//! - A full link causes no rate if it delays the packets in a long queue. If its queue is short,
+//!   only its traffic reveals it.
 //!
 //! Excludes: the packets (`shell::transport`), and the reaction to a lossy path (`consensus`).
 
@@ -22,7 +26,9 @@ const QUEUE_MIN: Duration = Duration::from_millis(30);
 const DOUBTFUL: PacketLoss = PacketLoss(5);
 
 /// The percentage of the packets that a path loses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct PacketLoss(pub u8);
 
 impl PacketLoss {
@@ -65,23 +71,41 @@ pub struct Batch {
 pub struct Gauge([Rates; BATCHES]);
 
 impl Gauge {
-    /// Adds a batch. An empty one stands for a time without signs of loss. The path has carried `bytes` of messages in that `time`.
+    /// Adds a batch. An empty one stands for a time without signs of loss. The path has carried
+    /// `bytes` of messages in that `time`.
     pub fn record(&mut self, batch: Batch, bytes: u64, time: Duration) {
-        let lost = if batch.queue < QUEUE_MIN { batch.lost.min(batch.sent) } else { 0 };
+        let lost = if batch.queue < QUEUE_MIN {
+            batch.lost.min(batch.sent)
+        } else {
+            0
+        };
         self.0.rotate_right(1);
-        let kb_per_s = u32::try_from(u128::from(bytes) / time.as_millis().max(1)).unwrap_or(u32::MAX);
-        self.0[0] = Rates { loss: PacketLoss((lost * 100 / batch.sent.max(1)) as u8), kb_per_s };
+        let kb_per_s =
+            u32::try_from(u128::from(bytes) / time.as_millis().max(1)).unwrap_or(u32::MAX);
+        self.0[0] = Rates {
+            loss: PacketLoss((lost * 100 / batch.sent.max(1)) as u8),
+            kb_per_s,
+        };
     }
 
     /// The present rates.
     #[must_use]
     pub fn rates(&self) -> Rates {
-        Rates { loss: self.loss(), kb_per_s: self.0.iter().map(|rates| rates.kb_per_s / BATCHES as u32).sum() }
+        Rates {
+            loss: self.loss(),
+            kb_per_s: self
+                .0
+                .iter()
+                .map(|rates| rates.kb_per_s / BATCHES as u32)
+                .sum(),
+        }
     }
 
     fn loss(&self) -> PacketLoss {
         let rates = self.0.iter().map(|rates| usize::from(rates.loss.0));
-        PacketLoss(((rates.clone().sum::<usize>() - rates.max().unwrap_or(0)) / (BATCHES - 1)) as u8)
+        PacketLoss(
+            ((rates.clone().sum::<usize>() - rates.max().unwrap_or(0)) / (BATCHES - 1)) as u8,
+        )
     }
 
     /// Whether the sender must go on measuring, even if its other traffic loses nothing.
@@ -101,7 +125,15 @@ mod tests {
         let (mut gauge, mut rng) = (Gauge::default(), Rng::new(percent));
         let mut next = || {
             let lost = (0..BATCH_PACKETS).filter(|_| rng.percent(percent)).count() as u64;
-            gauge.record(Batch { sent: BATCH_PACKETS.into(), lost, queue: Duration::from_millis(queue_ms) }, 0, Duration::ZERO);
+            gauge.record(
+                Batch {
+                    sent: BATCH_PACKETS.into(),
+                    lost,
+                    queue: Duration::from_millis(queue_ms),
+                },
+                0,
+                Duration::ZERO,
+            );
             gauge.loss()
         };
         (0..batches).map(|_| next()).collect()
@@ -110,13 +142,22 @@ mod tests {
     /// The batches cover about nine hours.
     #[test]
     fn moderate_loss_never_looks_severe() {
-        assert!(rates(15, 0, 50_000).iter().all(|loss| *loss < PacketLoss::SEVERE));
+        assert!(
+            rates(15, 0, 50_000)
+                .iter()
+                .all(|loss| *loss < PacketLoss::SEVERE)
+        );
     }
 
     #[test]
     fn heavy_loss_shows_soon_and_steadily() {
         let rates = rates(40, 0, 5000);
-        assert!(rates[BATCHES] >= PacketLoss::SEVERE && rates[BATCHES..].iter().all(|loss| *loss >= PacketLoss::HIGH));
+        assert!(
+            rates[BATCHES] >= PacketLoss::SEVERE
+                && rates[BATCHES..]
+                    .iter()
+                    .all(|loss| *loss >= PacketLoss::HIGH)
+        );
     }
 
     #[test]
@@ -127,9 +168,24 @@ mod tests {
     #[test]
     fn one_outage_is_no_loss() {
         let mut gauge = Gauge::default();
-        gauge.record(Batch { sent: 32, lost: 150, queue: Duration::ZERO }, 0, Duration::ZERO);
+        gauge.record(
+            Batch {
+                sent: 32,
+                lost: 150,
+                queue: Duration::ZERO,
+            },
+            0,
+            Duration::ZERO,
+        );
         assert!(gauge.is_in_doubt() && gauge.loss() == PacketLoss(0));
         gauge.record(Batch::default(), 8_000_000, Duration::from_secs(2));
-        assert!(!gauge.is_in_doubt() && gauge.rates() == Rates { loss: PacketLoss(0), kb_per_s: 500 });
+        assert!(
+            !gauge.is_in_doubt()
+                && gauge.rates()
+                    == Rates {
+                        loss: PacketLoss(0),
+                        kb_per_s: 500
+                    }
+        );
     }
 }

@@ -35,14 +35,16 @@ id!(
     /// A file system on the shared logical disk.
     FsId(u32), "fs");
 id!(
-    /// A span of stable configuration. It grows by one with every change of membership or of an in-sync set.
+    /// A span of stable configuration. It grows by one with every change of membership or of an
+    /// in-sync set.
     Epoch(u64), "e");
 id!(
-    /// A span in which the epoch and the set of mirrors stay the same. It grows with every epoch, growth and trim.
+    /// A span in which the epoch and the set of mirrors stay the same. It grows with every epoch,
+    /// growth and trim.
     Revision(u64), "r");
 id!(
-    /// One period of a node's membership. The number grows when the node's daemon starts, and when the cluster readmits a
-    /// node that it had declared dead.
+    /// One period of a node's membership. The number grows when the node's daemon starts, and when
+    /// the cluster readmits a node that it had declared dead.
     Incarnation(u64), "i");
 
 impl Epoch {
@@ -53,7 +55,8 @@ impl Epoch {
     }
 }
 
-/// The address of a block on the shared logical disk: a mirror, and an index of a 4 KiB block within it.
+/// The address of a block on the shared logical disk: a mirror, and an index of a 4 KiB block
+/// within it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlockNo {
     /// The mirror that keeps the block.
@@ -68,15 +71,18 @@ impl BlockNo {
         BlockNo { mirror, index }
     }
 
-    /// Packs the address into one number, with the mirror in the high half. Disks store this form, and programs see it as the
-    /// inode number. Never 0 or 1, since the first mirror is 1.
+    /// Packs the address into one number, with the mirror in the high half. Disks store this form,
+    /// and programs see it as the inode number. Never 0 or 1, since the first mirror is 1.
     pub const fn pack(self) -> u64 {
         ((self.mirror.0 as u64) << 32) | self.index as u64
     }
 
     /// The inverse of [`BlockNo::pack`].
     pub const fn unpack(packed: u64) -> Self {
-        BlockNo { mirror: MirrorId((packed >> 32) as u32), index: packed as u32 }
+        BlockNo {
+            mirror: MirrorId((packed >> 32) as u32),
+            index: packed as u32,
+        }
     }
 }
 

@@ -1,11 +1,13 @@
 //! Reliable, ordered messages to one other node, over sessions that may break.
 //!
 //! Invariants:
-//! - A message is delivered once, in the order of sending, as long as both incarnations last. At delivery, the epochs of
-//!   sender and receiver are equal.
-//! - Unacknowledged messages are sent again: after a session has ended, in a new epoch, and when the acknowledgement is late.
+//! - A message is delivered once, in the order of sending, as long as both incarnations last. At
+//!   delivery, the epochs of sender and receiver are equal.
+//! - Unacknowledged messages are sent again: after a session has ended, in a new epoch, and when
+//!   the acknowledgement is late.
 //!
-//! Excludes: the meaning of messages, the check of epochs, and a bound on the queue. The protocol limits what it has outstanding.
+//! Excludes: the meaning of messages, the check of epochs, and a bound on the queue. The protocol
+//! limits what it has outstanding.
 
 use crate::{Epoch, Incarnation, Instant};
 use serde::{Deserialize, Serialize};
@@ -83,12 +85,14 @@ impl<M: Weighed> Link<M> {
         self.sent = self.unacked.front().map_or(self.next, |(n, _)| *n);
     }
 
-    /// The unacknowledged messages, to blank those that have become meaningless. Their numbers stay.
+    /// The unacknowledged messages, to blank those that have become meaningless. Their numbers
+    /// stay.
     pub fn unacked(&mut self) -> impl Iterator<Item = &mut M> {
         self.unacked.iter_mut().map(|(_, msg)| msg)
     }
 
-    /// Marks late messages to be sent again. Returns whether an envelope must be made even if it is empty.
+    /// Marks late messages to be sent again. Returns whether an envelope must be made even if it is
+    /// empty.
     pub fn tick(&mut self, now: Instant) -> bool {
         if !self.unacked.is_empty() && now.since(self.last_sent) >= RESEND_AFTER {
             self.resend();
@@ -96,12 +100,27 @@ impl<M: Weighed> Link<M> {
         self.acked_to_peer < self.received
     }
 
-    /// Makes envelopes with the messages that were not sent yet. Makes an empty one if an acknowledgement is due, or if
-    /// `ack` asks for it.
-    pub fn envelopes(&mut self, now: Instant, epoch: Epoch, from: Incarnation, ack: bool, out: &mut Vec<Envelope<M>>) {
+    /// Makes envelopes with the messages that were not sent yet. Makes an empty one if an
+    /// acknowledgement is due, or if `ack` asks for it.
+    pub fn envelopes(
+        &mut self,
+        now: Instant,
+        epoch: Epoch,
+        from: Incarnation,
+        ack: bool,
+        out: &mut Vec<Envelope<M>>,
+    ) {
         let start = self.unacked.partition_point(|(n, _)| *n < self.sent);
         let mut envelope = |first: u64, messages: Vec<M>, received: u64| {
-            out.push(Envelope { epoch, clock: 0, from, to: self.incarnation, ack: received, first, messages });
+            out.push(Envelope {
+                epoch,
+                clock: 0,
+                from,
+                to: self.incarnation,
+                ack: received,
+                first,
+                messages,
+            });
         };
         let (mut batch, mut bytes, mut first) = (Vec::new(), 0, 0);
         for (n, msg) in self.unacked.iter().skip(start) {
@@ -115,7 +134,8 @@ impl<M: Weighed> Link<M> {
                 bytes = 0;
             }
         }
-        let due = self.received - self.acked_to_peer >= ACK_EVERY || (ack && self.acked_to_peer < self.received);
+        let due = self.received - self.acked_to_peer >= ACK_EVERY
+            || (ack && self.acked_to_peer < self.received);
         let sent_any = start < self.unacked.len();
         if !batch.is_empty() || (due && !sent_any) {
             envelope(first, batch, self.received);
@@ -129,9 +149,14 @@ impl<M: Weighed> Link<M> {
         }
     }
 
-    /// Accepts an envelope of the right epoch and incarnations. Returns the messages that are new, in order.
+    /// Accepts an envelope of the right epoch and incarnations. Returns the messages that are new,
+    /// in order.
     pub fn receive(&mut self, envelope: Envelope<M>) -> Vec<M> {
-        while self.unacked.front().is_some_and(|(n, _)| *n <= envelope.ack) {
+        while self
+            .unacked
+            .front()
+            .is_some_and(|(n, _)| *n <= envelope.ack)
+        {
             self.unacked.pop_front();
         }
         let mut fresh = Vec::new();
@@ -142,7 +167,8 @@ impl<M: Weighed> Link<M> {
             } else if n <= self.received {
                 self.acked_to_peer = self.acked_to_peer.min(self.received.saturating_sub(1)); // acknowledge it again
             }
-            // A gap means that a session has broken in between. The sender will send everything again.
+            // A gap means that a session has broken in between. The sender will send everything
+            // again.
         }
         fresh
     }
@@ -198,7 +224,15 @@ mod tests {
     #[test]
     fn links_survive_the_highest_message_number() {
         let (from, to) = (Incarnation(1), Incarnation(1));
-        let envelope = Envelope { epoch: Epoch(1), clock: 0, from, to, ack: 0, first: u64::MAX, messages: vec![1u32; 3] };
+        let envelope = Envelope {
+            epoch: Epoch(1),
+            clock: 0,
+            from,
+            to,
+            ack: 0,
+            first: u64::MAX,
+            messages: vec![1u32; 3],
+        };
         assert_eq!(Link::new(from).receive(envelope), []);
     }
 }

@@ -1,11 +1,14 @@
-//! The member list lists the members for the transport: where each one listens, and which key it has.
+//! The member list lists the members for the transport: where each one listens, and which key it
+//! has.
 //!
-//! The configuration is the source. A node that was offline for a long time has an old one, perhaps from before the current
-//! leader joined. It then learns the member list from a peer that it knows.
+//! The configuration is the source. A node that was offline for a long time has an old one, perhaps
+//! from before the current leader joined. It then learns the member list from a peer that it knows.
 //!
 //! Invariants:
-//! - A node's key never changes. The transport refuses every peer that uses its name with another key.
-//! - The cluster allocates each number once. A node has left if its number is below `next` and not listed.
+//! - A node's key never changes. The transport refuses every peer that uses its name with another
+//!   key.
+//! - The cluster allocates each number once. A node has left if its number is below `next` and not
+//!   listed.
 
 use crate::VecMap;
 use crate::config::Config;
@@ -47,20 +50,39 @@ pub enum Standing {
 
 impl From<&Config> for MemberList {
     fn from(config: &Config) -> MemberList {
-        let peer =
-            |node: &crate::config::NodeInfo| PeerAddr { addr: node.addr.clone(), incarnation: node.incarnation, key: node.key };
-        let nodes = config.nodes.iter().map(|(id, node)| (*id, peer(node))).collect();
-        MemberList { epoch: config.epoch, nodes, next: config.next.node }
+        let peer = |node: &crate::config::NodeInfo| PeerAddr {
+            addr: node.addr.clone(),
+            incarnation: node.incarnation,
+            key: node.key,
+        };
+        let nodes = config
+            .nodes
+            .iter()
+            .map(|(id, node)| (*id, peer(node)))
+            .collect();
+        MemberList {
+            epoch: config.epoch,
+            nodes,
+            next: config.next.node,
+        }
     }
 }
 
 impl From<VecMap<NodeId, PeerAddr>> for MemberList {
-    /// Builds the member list of a node without a configuration, from the members that it knows. If it knows their keys, the list
-    /// was complete when it joined, so missing numbers belong to nodes that have left.
+    /// Builds the member list of a node without a configuration, from the members that it knows. If
+    /// it knows their keys, the list was complete when it joined, so missing numbers belong to
+    /// nodes that have left.
     fn from(nodes: VecMap<NodeId, PeerAddr>) -> MemberList {
-        let last = nodes.iter().next_back().filter(|_| nodes.values().any(|peer| peer.key.is_some()));
+        let last = nodes
+            .iter()
+            .next_back()
+            .filter(|_| nodes.values().any(|peer| peer.key.is_some()));
         let next = last.map_or(0, |(node, _)| node.0.saturating_add(1));
-        MemberList { nodes, next, ..MemberList::default() }
+        MemberList {
+            nodes,
+            next,
+            ..MemberList::default()
+        }
     }
 }
 
@@ -77,7 +99,8 @@ impl MemberList {
     /// Merges newer information from another member list.
     pub fn learn(&mut self, other: &MemberList) {
         if other.epoch >= self.epoch && other.next > 0 {
-            self.nodes.retain(|node, _| node.0 >= other.next || other.nodes.contains_key(node));
+            self.nodes
+                .retain(|node, _| node.0 >= other.next || other.nodes.contains_key(node));
         }
         for (node, peer) in &other.nodes {
             match self.nodes.get_mut(node) {
@@ -108,7 +131,11 @@ mod tests {
             incarnation: Incarnation(epoch),
             key: Some([node as u8; 32]),
         };
-        MemberList { epoch: Epoch(epoch), nodes: nodes.iter().map(|n| (NodeId(*n), peer(*n))).collect(), next }
+        MemberList {
+            epoch: Epoch(epoch),
+            nodes: nodes.iter().map(|n| (NodeId(*n), peer(*n))).collect(),
+            next,
+        }
     }
 
     #[test]
@@ -119,7 +146,10 @@ mod tests {
         assert_eq!(known.nodes[&NodeId(1)].addr, "1@5");
         assert_eq!(known.standing(NodeId(4)), Standing::Unknown);
         known.learn(&member_list(7, &[2, 4], 5));
-        assert_eq!((known.standing(NodeId(1)), known.standing(NodeId(4))), (Standing::Left, Standing::Member(Some([4; 32]))));
+        assert_eq!(
+            (known.standing(NodeId(1)), known.standing(NodeId(4))),
+            (Standing::Left, Standing::Member(Some([4; 32])))
+        );
         assert_eq!(known.nodes[&NodeId(2)].addr, "2@7");
     }
 
@@ -135,13 +165,22 @@ mod tests {
     #[test]
     fn joining_nodes_know_only_members() {
         let known = MemberList::from(VecMap::new());
-        assert_eq!((known.standing(NodeId(1)), known.next), (Standing::Unknown, 0));
+        assert_eq!(
+            (known.standing(NodeId(1)), known.next),
+            (Standing::Unknown, 0)
+        );
         let known = MemberList::from(member_list(1, &[1, 3], 9).nodes);
-        assert_eq!((known.standing(NodeId(2)), known.standing(NodeId(4))), (Standing::Left, Standing::Unknown));
+        assert_eq!(
+            (known.standing(NodeId(2)), known.standing(NodeId(4))),
+            (Standing::Left, Standing::Unknown)
+        );
     }
 
     #[test]
     fn lists_survive_the_highest_node_number() {
-        assert_eq!(MemberList::from(member_list(1, &[u32::MAX], 0).nodes).standing(NodeId(1)), Standing::Left);
+        assert_eq!(
+            MemberList::from(member_list(1, &[u32::MAX], 0).nodes).standing(NodeId(1)),
+            Standing::Left
+        );
     }
 }

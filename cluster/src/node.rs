@@ -1,4 +1,5 @@
-//! The cluster as the layers above see it: the view of the current epoch, the node lease, and changes of the configuration.
+//! The cluster as the layers above see it: the view of the current epoch, the node lease, and
+//! changes of the configuration.
 
 use crate::config::{Applied, Command, Config, Life};
 use crate::gauge::PacketLoss;
@@ -35,8 +36,8 @@ pub struct View {
     pub config: Arc<Config>,
     /// How far the recovery of this epoch has progressed on *all* members that are up in it.
     pub recovered: Layer,
-    /// Whether this daemon is a member in this epoch: up, with its current incarnation. Otherwise it has lost its tokens and
-    /// waits until the cluster readmits it.
+    /// Whether this daemon is a member in this epoch: up, with its current incarnation. Otherwise
+    /// it has lost its tokens and waits until the cluster readmits it.
     pub member: bool,
 }
 
@@ -56,7 +57,8 @@ pub struct Reach {
     pub lost: VecSet<NodeId>,
     /// The peers that answer, but not over TCP.
     pub without_tcp: VecSet<NodeId>,
-    /// The node's own paths that lose packets, and the lossy paths of other nodes that the leader has named.
+    /// The node's own paths that lose packets, and the lossy paths of other nodes that the leader
+    /// has named.
     #[serde(default)]
     pub losses: Vec<PathLoss>,
 }
@@ -99,15 +101,18 @@ pub struct Findings {
     pub reach: Reach,
     /// The digest of its configuration, if it has one.
     pub digest: Option<Digest>,
-    /// Why the cluster does not continue by itself, if nodes have lost their Raft state. Only the node itself reports that.
+    /// Why the cluster does not continue by itself, if nodes have lost their Raft state. Only the
+    /// node itself reports that.
     #[serde(skip)]
     pub lost_state: Option<LostState>,
-    /// A node that leads the cluster as well as this one, with another log. `pulsar recover` on two nodes causes that.
+    /// A node that leads the cluster as well as this one, with another log. `pulsar recover` on two
+    /// nodes causes that.
     #[serde(default)]
     pub rival: Option<NodeId>,
 }
 
-/// Nodes have lost their Raft state, and no majority readmits them. It names the nodes, because they have no [`View`] of them.
+/// Nodes have lost their Raft state, and no majority readmits them. It names the nodes, because
+/// they have no [`View`] of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LostState {
     /// The nodes that have lost it.
@@ -147,20 +152,23 @@ pub enum ProposeError {
 
 /// The interface of the cluster for the layers above.
 ///
-/// If the cluster declared a live node dead, it readmits the node under a new incarnation, without a restart. A receiver of views
-/// sees only the newest one, so a layer may miss the view in which the node was not a member. The layer has lost everything that
-/// it held if `member` is false, or if `view.config.nodes[me].incarnation` has changed since it acquired it.
+/// If the cluster declared a live node dead, it readmits the node under a new incarnation, without
+/// a restart. A receiver of views sees only the newest one, so a layer may miss the view in which
+/// the node was not a member. The layer has lost everything that it held if `member` is false, or
+/// if `view.config.nodes[me].incarnation` has changed since it acquired it.
 ///
-/// `view().borrow()` is the fence: it shows an epoch before this node reports [`Layer::Cluster`] for it.
+/// `view().borrow()` is the fence: it shows an epoch before this node reports [`Layer::Cluster`]
+/// for it.
 pub trait Cluster: Send + Sync + 'static {
     /// The id of this node.
     fn local(&self) -> NodeId;
 
-    /// The current view. The receiver is notified of each change (a new epoch, or recovery reaching the next layer).
+    /// The current view. The receiver is notified of each change (a new epoch, or recovery reaching
+    /// the next layer).
     fn view(&self) -> watch::Receiver<Arc<View>>;
 
-    /// The end of the node lease. After it, this node must not serve from its caches, because it may be declared dead at any
-    /// moment.
+    /// The end of the node lease. After it, this node must not serve from its caches, because it
+    /// may be declared dead at any moment.
     fn lease_until(&self) -> Instant;
 
     /// The current time on the clock of `lease_until`.
@@ -184,7 +192,8 @@ pub trait Cluster: Send + Sync + 'static {
         self.view().borrow().recovered
     }
 
-    /// How far this node has applied the replicated log. No earlier view is newer than that, and no later view is older.
+    /// How far this node has applied the replicated log. No earlier view is newer than that, and no
+    /// later view is older.
     fn position(&self) -> u64 {
         0
     }
@@ -192,13 +201,14 @@ pub trait Cluster: Send + Sync + 'static {
     /// Delays the declaration of another node's death, because its daemon restarts at once.
     fn expect_restart(&self, _node: NodeId) {}
 
-    /// Whether this node has seen the process of an incarnation exit. A node that is merely silent may return with its memory.
+    /// Whether this node has seen the process of an incarnation exit. A node that is merely silent
+    /// may return with its memory.
     fn has_exited(&self, _life: Life) -> bool {
         false
     }
 
-    /// All incarnations of this node from this one on were those of this process. It rises if another process has had some, as
-    /// when somebody reverts the virtual machine.
+    /// All incarnations of this node from this one on were those of this process. It rises if
+    /// another process has had some, as when somebody reverts the virtual machine.
     fn own_since(&self) -> Incarnation {
         Incarnation(0)
     }

@@ -1,4 +1,5 @@
-//! A small seeded random number generator (SplitMix64). The same seed gives the same numbers, so that runs replay.
+//! A small seeded random number generator (SplitMix64). The same seed gives the same numbers, so
+//! that runs replay.
 //!
 //! Excludes: anything secret. Keys and tokens come from the operating system.
 
@@ -21,7 +22,8 @@ impl Prng {
         z ^ (z >> 31)
     }
 
-    /// A random number below `bound`, or 0 if `bound` is 0. The bias is below 2^-32 for bounds below 2^32.
+    /// A random number below `bound`, or 0 if `bound` is 0. The bias is below 2^-32 for bounds
+    /// below 2^32.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }

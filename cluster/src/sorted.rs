@@ -1,9 +1,11 @@
-//! A map and a set in sorted vectors, for keys of which a cluster has few: nodes, disks, mirrors and file systems.
+//! A map and a set in sorted vectors, for keys of which a cluster has few: nodes, disks, mirrors
+//! and file systems.
 //!
-//! They iterate, compare and serialise exactly as `BTreeMap` and `BTreeSet` do, so stored and sent values keep their bytes. Each
-//! instance of those costs the compiler eight times as much.
+//! They iterate, compare and serialise exactly as `BTreeMap` and `BTreeSet` do, so stored and sent
+//! values keep their bytes. Each instance of those costs the compiler eight times as much.
 //!
-//! Excludes: maps that grow with the files or the blocks. An insertion before the end moves all later entries.
+//! Excludes: maps that grow with the files or the blocks. An insertion before the end moves all
+//! later entries.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::borrow::Borrow;
@@ -130,11 +132,17 @@ impl<K: Ord, V> VecMap<K, V> {
     }
 
     pub fn range(&self, keys: RangeFrom<K>) -> impl Iterator<Item = (&K, &V)> {
-        self.0[self.find(&keys.start).unwrap_or_else(|at| at)..].iter().map(|(key, value)| (key, value))
+        self.0[self.find(&keys.start).unwrap_or_else(|at| at)..]
+            .iter()
+            .map(|(key, value)| (key, value))
     }
 
     pub fn entry(&mut self, key: K) -> Entry<'_, K, V> {
-        Entry { place: self.find(&key), map: self, key }
+        Entry {
+            place: self.find(&key),
+            map: self,
+            key,
+        }
     }
 }
 
@@ -148,7 +156,10 @@ impl<'a, K, V> Entry<'a, K, V> {
     }
 
     pub fn or_insert_with(self, value: impl FnOnce() -> V) -> &'a mut V {
-        let at = self.place.inspect_err(|at| self.map.0.insert(*at, (self.key, value()))).unwrap_or_else(|at| at);
+        let at = self
+            .place
+            .inspect_err(|at| self.map.0.insert(*at, (self.key, value())))
+            .unwrap_or_else(|at| at);
         &mut self.map.0[at].1
     }
 
@@ -186,7 +197,9 @@ impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for VecMap<K, V> {
 
 impl<K: Ord, V> Extend<(K, V)> for VecMap<K, V> {
     fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
-        entries.into_iter().for_each(|(key, value)| _ = self.insert(key, value));
+        entries
+            .into_iter()
+            .for_each(|(key, value)| _ = self.insert(key, value));
     }
 }
 
@@ -276,11 +289,17 @@ impl<T: Ord> VecSet<T> {
     }
 
     pub fn insert(&mut self, member: T) -> bool {
-        self.0.binary_search(&member).inspect_err(|at| self.0.insert(*at, member)).is_err()
+        self.0
+            .binary_search(&member)
+            .inspect_err(|at| self.0.insert(*at, member))
+            .is_err()
     }
 
     pub fn remove(&mut self, member: &T) -> bool {
-        self.0.binary_search(member).inspect(|at| _ = self.0.remove(*at)).is_ok()
+        self.0
+            .binary_search(member)
+            .inspect(|at| _ = self.0.remove(*at))
+            .is_ok()
     }
 
     pub fn pop_first(&mut self) -> Option<T> {
@@ -334,7 +353,9 @@ impl<T: fmt::Debug> fmt::Debug for VecSet<T> {
 
 impl<T: Ord> Extend<T> for VecSet<T> {
     fn extend<I: IntoIterator<Item = T>>(&mut self, members: I) {
-        members.into_iter().for_each(|member| _ = self.insert(member));
+        members
+            .into_iter()
+            .for_each(|member| _ = self.insert(member));
     }
 }
 
@@ -415,24 +436,45 @@ mod tests {
     #[test]
     fn sorted_vectors_behave_and_encode_like_trees() {
         let mut random = Prng::new(1);
-        let (mut map, mut set, mut tree, mut tree_set) = (VecMap::new(), VecSet::new(), BTreeMap::new(), BTreeSet::new());
+        let (mut map, mut set, mut tree, mut tree_set) = (
+            VecMap::new(),
+            VecSet::new(),
+            BTreeMap::new(),
+            BTreeSet::new(),
+        );
         for value in 0..2000u64 {
             let key = random.below(40);
             match random.below(3) {
-                0 => assert_eq!((map.remove(&key), set.remove(&key)), (tree.remove(&key), tree_set.remove(&key))),
-                1 => assert_eq!((map.insert(key, value), set.insert(key)), (tree.insert(key, value), tree_set.insert(key))),
-                _ => assert_eq!(map.entry(key).or_insert(value), tree.entry(key).or_insert(value)),
+                0 => assert_eq!(
+                    (map.remove(&key), set.remove(&key)),
+                    (tree.remove(&key), tree_set.remove(&key))
+                ),
+                1 => assert_eq!(
+                    (map.insert(key, value), set.insert(key)),
+                    (tree.insert(key, value), tree_set.insert(key))
+                ),
+                _ => assert_eq!(
+                    map.entry(key).or_insert(value),
+                    tree.entry(key).or_insert(value)
+                ),
             }
             let bytes = postcard::to_stdvec(&(&tree, &tree_set)).unwrap();
             assert_eq!(postcard::to_stdvec(&(&map, &set)).unwrap(), bytes);
-            assert_eq!(postcard::from_bytes::<(VecMap<_, _>, VecSet<_>)>(&bytes).unwrap(), (map.clone(), set.clone()));
+            assert_eq!(
+                postcard::from_bytes::<(VecMap<_, _>, VecSet<_>)>(&bytes).unwrap(),
+                (map.clone(), set.clone())
+            );
         }
     }
 
     #[test]
     fn decoding_sorts_and_drops_duplicates() {
-        let bytes = postcard::to_stdvec(&(vec![(3u8, 1u8), (1, 2), (3, 3)], vec![3u8, 1, 3])).unwrap();
+        let bytes =
+            postcard::to_stdvec(&(vec![(3u8, 1u8), (1, 2), (3, 3)], vec![3u8, 1, 3])).unwrap();
         let (map, set): (VecMap<u8, u8>, VecSet<u8>) = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!((Vec::from_iter(map), &*set), (vec![(1, 2), (3, 3)], &[1, 3][..]));
+        assert_eq!(
+            (Vec::from_iter(map), &*set),
+            (vec![(1, 2), (3, 3)], &[1, 3][..])
+        );
     }
 }

@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The cluster's timeouts and intervals. They are chosen when the cluster is created, and are the same on all nodes. If one
-/// node's `lease` were longer than another's `dead`, a node could use its lease after it was declared dead.
+/// The cluster's timeouts and intervals. They are chosen when the cluster is created, and are the
+/// same on all nodes. If one node's `lease` were longer than another's `dead`, a node could use its
+/// lease after it was declared dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// The interval between a node's heartbeats.
@@ -13,12 +14,13 @@ pub struct Timing {
     pub lease: Duration,
     /// The silence after which a node is declared dead. Must be longer than `lease`.
     pub dead: Duration,
-    /// How long an in-sync copy can block its mirror while its node is down and another node has the data. After all nodes
-    /// were down, the first ones wait this long for the others.
+    /// How long an in-sync copy can block its mirror while its node is down and another node has
+    /// the data. After all nodes were down, the first ones wait this long for the others.
     pub absent: Duration,
     /// The interval between the ticks of Raft's core.
     pub raft_tick: Duration,
-    /// Ticks without a leader after which a node starts an election. Chosen at random up to twice this number.
+    /// Ticks without a leader after which a node starts an election. Chosen at random up to twice
+    /// this number.
     pub election_ticks: u64,
     /// How long a command is retried while there is no leader.
     pub propose: Duration,
@@ -70,9 +72,9 @@ impl Timing {
         }
     }
 
-    /// The silence after which a node's lease has definitely expired. A leader that declares one node dead includes all others
-    /// that have been silent for this long. It also declares a node dead after this time if it never got a heartbeat from it.
-    /// Between `lease` and `dead`.
+    /// The silence after which a node's lease has definitely expired. A leader that declares one
+    /// node dead includes all others that have been silent for this long. It also declares a node
+    /// dead after this time if it never got a heartbeat from it. Between `lease` and `dead`.
     pub fn surely_expired(&self) -> Duration {
         self.lease + (self.dead.saturating_sub(self.lease)) / 2
     }
@@ -83,13 +85,22 @@ impl Timing {
     /// If the times contradict each other.
     pub fn check(&self) -> Result<(), String> {
         if self.dead <= self.lease.saturating_add(self.heartbeat) {
-            return Err(format!("`dead` ({:?}) must be longer than `lease` and `heartbeat` together", self.dead));
+            return Err(format!(
+                "`dead` ({:?}) must be longer than `lease` and `heartbeat` together",
+                self.dead
+            ));
         }
         if self.lease < self.heartbeat.saturating_mul(4) {
-            return Err(format!("`lease` ({:?}) must be at least four times `heartbeat` ({:?})", self.lease, self.heartbeat));
+            return Err(format!(
+                "`lease` ({:?}) must be at least four times `heartbeat` ({:?})",
+                self.lease, self.heartbeat
+            ));
         }
         if self.heartbeat.is_zero() || self.raft_tick.is_zero() || self.election_ticks < 3 {
-            return Err("`heartbeat` and `raft_tick` must not be zero, and `election_ticks` at least 3".into());
+            return Err(
+                "`heartbeat` and `raft_tick` must not be zero, and `election_ticks` at least 3"
+                    .into(),
+            );
         }
         Ok(())
     }

@@ -1,8 +1,9 @@
-//! Keeps the writes that a file or a device must repeat after a flush that found no space. The disks and the Raft store share this rule.
+//! Keeps the writes that a file or a device must repeat after a flush that found no space. The
+//! disks and the Raft store share this rule.
 //!
 //! Invariants:
-//! - After a failed flush, every write since the last good flush is repeated before the next one. The kernel may have dropped what
-//!   it could not write, and reports that only once.
+//! - After a failed flush, every write since the last good flush is repeated before the next one.
+//!   The kernel may have dropped what it could not write, and reports that only once.
 //! - A flush whose caller has stopped waiting may have failed, so it counts as failed.
 //!
 //! Excludes: the wait for space. A disk waits in a task, and the Raft store in a thread.
@@ -12,10 +13,14 @@ use std::io;
 
 /// Whether an error means that there is no space at the moment.
 pub fn is_no_space(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
 }
 
-/// The writes that no flush has covered yet. They are numbered from 1. Only one flush may be in flight.
+/// The writes that no flush has covered yet. They are numbered from 1. Only one flush may be in
+/// flight.
 #[derive(Debug, Default)]
 pub struct Unflushed {
     flushed: u64,

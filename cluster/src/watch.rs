@@ -1,11 +1,12 @@
-//! A shared value, and a notification of each change. It is like `tokio::sync::watch`, but waiters wake in the order in which
-//! they arrived.
+//! A shared value, and a notification of each change. It is like `tokio::sync::watch`, but waiters
+//! wake in the order in which they arrived.
 //!
-//! tokio spreads its waiters over several lists at random, and no seed controls that. In a simulated cluster the layers would
-//! learn of a new epoch in a different order in every run, and no seed would replay.
+//! tokio spreads its waiters over several lists at random, and no seed controls that. In a
+//! simulated cluster the layers would learn of a new epoch in a different order in every run, and
+//! no seed would replay.
 //!
-//! Invariants: a receiver sees the newest value, and may skip older ones. After `changed` it sees a newer value than before. No
-//! waiter misses a change.
+//! Invariants: a receiver sees the newest value, and may skip older ones. After `changed` it sees a
+//! newer value than before. No waiter misses a change.
 //!
 //! Excludes: backpressure, and a history of values.
 
@@ -26,7 +27,8 @@ struct State<T> {
     closed: bool,
 }
 
-/// Changes the value. When the sender is dropped, the receivers learn that no more changes can come.
+/// Changes the value. When the sender is dropped, the receivers learn that no more changes can
+/// come.
 pub struct Sender<T> {
     shared: Arc<Shared<T>>,
 }
@@ -39,7 +41,10 @@ pub struct Receiver<T> {
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
-        Receiver { shared: Arc::clone(&self.shared), seen: self.seen }
+        Receiver {
+            shared: Arc::clone(&self.shared),
+            seen: self.seen,
+        }
     }
 }
 
@@ -48,7 +53,8 @@ impl<T> Clone for Receiver<T> {
 #[error("the sender of changes was dropped")]
 pub struct Closed;
 
-/// A reference to the value, which cannot change while this exists. Hold it only for a moment, and never across an `await`.
+/// A reference to the value, which cannot change while this exists. Hold it only for a moment, and
+/// never across an `await`.
 pub type Ref<'a, T> = MappedRwLockReadGuard<'a, T>;
 
 /// Creates a sender and a receiver.
@@ -61,14 +67,26 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 impl<T> Sender<T> {
     /// Creates a sender with an initial value.
     pub fn new(value: T) -> Self {
-        let state = RwLock::new(State { value, version: 0, closed: false });
-        Sender { shared: Arc::new(Shared { state, wake: Notify::new() }) }
+        let state = RwLock::new(State {
+            value,
+            version: 0,
+            closed: false,
+        });
+        Sender {
+            shared: Arc::new(Shared {
+                state,
+                wake: Notify::new(),
+            }),
+        }
     }
 
     /// A receiver that has seen the current value.
     pub fn subscribe(&self) -> Receiver<T> {
         let seen = self.shared.state.read().version;
-        Receiver { shared: Arc::clone(&self.shared), seen }
+        Receiver {
+            shared: Arc::clone(&self.shared),
+            seen,
+        }
     }
 
     /// The current value.
@@ -156,8 +174,8 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Waits until the value satisfies the predicate, which it may already do. All values that it checks count as seen. Can be
-    /// cancelled.
+    /// Waits until the value satisfies the predicate, which it may already do. All values that it
+    /// checks count as seen. Can be cancelled.
     ///
     /// # Errors
     /// If the value is not as wanted, and the sender was dropped.
@@ -227,7 +245,11 @@ mod tests {
         assert_eq!(receiver.changed().await, Err(Closed));
         assert_eq!(receiver.wait_for(|v| *v == 3).await, Ok(()));
         assert_eq!(receiver.wait_for(|v| *v == 4).await, Err(Closed));
-        assert_eq!(late.changed().await, Err(Closed), "a new receiver has seen the current value");
+        assert_eq!(
+            late.changed().await,
+            Err(Closed),
+            "a new receiver has seen the current value"
+        );
     }
 
     #[tokio::test]

@@ -1,10 +1,13 @@
-//! Measures the transport in isolation: bulk MB/s one way, and 4 KiB requests answered per second, over loopback.
+//! Measures the transport in isolation: bulk MB/s one way, and 4 KiB requests answered per second,
+//! over loopback.
 //!
 //! `cargo run --release -p pulsar-consensus --example transport [SECONDS]`
 
 use bytes::Bytes;
 use cluster::shell::transport::{QuicOptions, QuicTransport, key_of};
-use cluster::{Channel, Incarnation, MemberList, Message, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap};
+use cluster::{
+    Channel, Incarnation, MemberList, Message, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap,
+};
 use consensus::testing::certificates::identity;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +18,14 @@ struct Server(Arc<QuicTransport>);
 
 impl Receiver for Server {
     fn receive(&self, from: Peer, message: Message) {
-        let answer = if message.head == "bulk" { Message::new("ok") } else { Message { head: "page".into(), ..message } };
+        let answer = if message.head == "bulk" {
+            Message::new("ok")
+        } else {
+            Message {
+                head: "page".into(),
+                ..message
+            }
+        };
         self.0.send(from.node, Channel::Mirror, answer);
     }
     fn session_ended(&self, node: NodeId) {
@@ -79,7 +89,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             timing: cluster::Timing::default(),
         });
         let node = node.await?;
-        peers.insert(node.local(), PeerAddr { addr: node.local_addr()?.to_string(), incarnation: Incarnation(1), key });
+        peers.insert(
+            node.local(),
+            PeerAddr {
+                addr: node.local_addr()?.to_string(),
+                incarnation: Incarnation(1),
+                key,
+            },
+        );
         nodes.push(node);
     }
     for n in &nodes {
@@ -89,11 +106,26 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     nodes[0].register(Channel::Mirror, Arc::new(Client(send)));
     nodes[1].register(Channel::Mirror, Arc::new(Server(nodes[1].clone())));
     let page = Bytes::from(vec![1u8; 4096]);
-    let small = Message { head: "page".into(), parts: vec![page.clone()] };
-    let bulk = Message { head: "bulk".into(), parts: vec![page; 256] };
+    let small = Message {
+        head: "page".into(),
+        parts: vec![page.clone()],
+    };
+    let bulk = Message {
+        head: "bulk".into(),
+        parts: vec![page; 256],
+    };
     run(&nodes[0], &mut answers, &small, 1, time / 4).await;
-    println!("4 KiB echoed, one at a time: {:.0}/s", run(&nodes[0], &mut answers, &small, 1, time).await);
-    println!("4 KiB echoed, 16 at a time:  {:.0}/s", run(&nodes[0], &mut answers, &small, 16, time).await);
-    println!("1 MiB one way, 8 at a time:  {:.0} MB/s", run(&nodes[0], &mut answers, &bulk, 8, time).await * 1.048_576);
+    println!(
+        "4 KiB echoed, one at a time: {:.0}/s",
+        run(&nodes[0], &mut answers, &small, 1, time).await
+    );
+    println!(
+        "4 KiB echoed, 16 at a time:  {:.0}/s",
+        run(&nodes[0], &mut answers, &small, 16, time).await
+    );
+    println!(
+        "1 MiB one way, 8 at a time:  {:.0} MB/s",
+        run(&nodes[0], &mut answers, &bulk, 8, time).await * 1.048_576
+    );
     Ok(())
 }

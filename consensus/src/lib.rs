@@ -1,9 +1,12 @@
-//! `consensus`: the nodes agree on the configuration, and on who is alive. It implements [`cluster::Cluster`].
+//! `consensus`: the nodes agree on the configuration, and on who is alive. It implements
+//! [`cluster::Cluster`].
 //!
-//! These cores have no clock and no I/O: `machine` (applies each request once), `raft` (agreement), `membership` (leases,
-//! failure detection, the recovery barrier). `shell::driver` runs them, both in a daemon and in the simulator.
+//! These cores have no clock and no I/O: `machine` (applies each request once), `raft` (agreement),
+//! `membership` (leases, failure detection, the recovery barrier). `shell::driver` runs them, both
+//! in a daemon and in the simulator.
 //!
-//! No file data passes through this crate, so a quick build leaves it unoptimised. Only `node` and the crates above it may use it.
+//! No file data passes through this crate, so a quick build leaves it unoptimised. Only `node` and
+//! the crates above it may use it.
 //!
 //! # How a daemon is put together
 //!
@@ -27,11 +30,13 @@
 //! # Ok(()) }
 //! ```
 //!
-//! In every epoch in which its node is a member, each layer must call [`cluster::Cluster::finish`] for itself. A daemon that does not
-//! run a layer must make that call for it, because the layers above wait until all nodes have finished.
+//! In every epoch in which its node is a member, each layer must call [`cluster::Cluster::finish`]
+//! for itself. A daemon that does not run a layer must make that call for it, because the layers
+//! above wait until all nodes have finished.
 //!
-//! The simulator calls `shell::driver::start` with its own transport, clock and a `store::MemoryStore` that outlives the node.
-//! `raft::bootstrap` fills the store of the first node. Joining nodes start with an empty one.
+//! The simulator calls `shell::driver::start` with its own transport, clock and a
+//! `store::MemoryStore` that outlives the node. `raft::bootstrap` fills the store of the first
+//! node. Joining nodes start with an empty one.
 
 pub mod machine;
 pub mod membership;

@@ -1,9 +1,10 @@
-//! The replicated state: the configuration, and the replies to recent requests. With these, a request that is sent twice is
-//! applied once.
+//! The replicated state: the configuration, and the replies to recent requests. With these, a
+//! request that is sent twice is applied once.
 //!
 //! Invariants:
 //! - A request is applied at most once, even if the log contains it several times.
-//! - The stored replies are bounded: for each node, those that it has not yet confirmed, and at most [`ANSWERS_MAX`].
+//! - The stored replies are bounded: for each node, those that it has not yet confirmed, and at
+//!   most [`ANSWERS_MAX`].
 //!
 //! Excludes: how nodes agree on the order of requests (`raft`).
 
@@ -18,14 +19,18 @@ use std::collections::BTreeMap;
 pub const ANSWERS_MAX: usize = 256;
 /// The maximum number of requests that a node may have in flight.
 pub const REQUESTS_MAX: usize = 64;
-const _: () = assert!(REQUESTS_MAX < ANSWERS_MAX, "an answer must not be dropped before its request is done");
+const _: () = assert!(
+    REQUESTS_MAX < ANSWERS_MAX,
+    "an answer must not be dropped before its request is done"
+);
 
 /// A command with the data that identifies the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The node that sent the request.
     pub origin: NodeId,
-    /// Identifies one run of the node's daemon. It stays the same when the cluster readmits the node without a restart.
+    /// Identifies one run of the node's daemon. It stays the same when the cluster readmits the
+    /// node without a restart.
     pub life: Incarnation,
     /// The request's sequence number within this run, starting at 1.
     pub number: u64,
@@ -55,21 +60,30 @@ struct Answers {
 impl Machine {
     /// A machine with a configuration and no requests yet.
     pub fn new(config: Config) -> Self {
-        Machine { config, answers: VecMap::new() }
+        Machine {
+            config,
+            answers: VecMap::new(),
+        }
     }
 
     /// Decodes a state of version 2.
     pub(crate) fn decode_2(bytes: &[u8]) -> Result<Machine, postcard::Error> {
         let (config, answers): (Config2, _) = postcard::from_bytes(bytes)?;
-        Ok(Machine { config: config.into(), answers })
+        Ok(Machine {
+            config: config.into(),
+            answers,
+        })
     }
 
-    /// Applies a request, or returns the earlier reply if it was applied before. Returns `None` for an outdated request,
-    /// because no caller waits for its reply.
+    /// Applies a request, or returns the earlier reply if it was applied before. Returns `None` for
+    /// an outdated request, because no caller waits for its reply.
     pub fn apply(&mut self, request: &Request) -> Option<Applied> {
         let answers = self.answers.entry(request.origin).or_default();
         if request.life > answers.life {
-            *answers = Answers { life: request.life, ..Answers::default() };
+            *answers = Answers {
+                life: request.life,
+                ..Answers::default()
+            };
         }
         if request.life < answers.life || request.number <= answers.floor {
             return None;
@@ -92,7 +106,11 @@ impl Machine {
 
     /// The reply to a request, if it was applied and its reply is still stored.
     pub fn answer(&self, origin: NodeId, life: Incarnation, number: u64) -> Option<&Applied> {
-        self.answers.get(&origin).filter(|a| a.life == life)?.known.get(&number)
+        self.answers
+            .get(&origin)
+            .filter(|a| a.life == life)?
+            .known
+            .get(&number)
     }
 }
 
@@ -101,22 +119,58 @@ mod tests {
     use super::*;
 
     fn request(life: u64, number: u64, done: u64, name: &str) -> Request {
-        let command = Command::NodeJoin { name: name.into(), addr: format!("{name}:1") };
-        Request { origin: NodeId(1), life: Incarnation(life), number, done, command }
+        let command = Command::NodeJoin {
+            name: name.into(),
+            addr: format!("{name}:1"),
+        };
+        Request {
+            origin: NodeId(1),
+            life: Incarnation(life),
+            number,
+            done,
+            command,
+        }
     }
 
     #[test]
     fn a_request_is_applied_once() {
         let mut machine = Machine::default();
-        machine.config.apply(&Command::Init { cluster: [1; 16], name: "c".into() });
+        machine.config.apply(&Command::Init {
+            cluster: [1; 16],
+            name: "c".into(),
+        });
         let first = machine.apply(&request(1, 1, 0, "a"));
         assert_eq!(first, Some(Applied::Node(NodeId(1))));
-        machine.config.nodes.get_mut(&NodeId(1)).unwrap().incarnation = Incarnation(1);
-        assert_eq!(machine.apply(&request(1, 1, 0, "a")), first, "the same answer again");
-        assert_eq!(machine.apply(&request(1, 2, 1, "b")), Some(Applied::Node(NodeId(2))));
-        assert_eq!(machine.apply(&request(1, 1, 0, "a")), None, "confirmed, so forgotten");
-        assert_eq!(machine.apply(&request(2, 1, 0, "c")), Some(Applied::Node(NodeId(3))), "a new incarnation");
-        assert_eq!(machine.apply(&request(1, 3, 0, "d")), None, "an old incarnation");
+        machine
+            .config
+            .nodes
+            .get_mut(&NodeId(1))
+            .unwrap()
+            .incarnation = Incarnation(1);
+        assert_eq!(
+            machine.apply(&request(1, 1, 0, "a")),
+            first,
+            "the same answer again"
+        );
+        assert_eq!(
+            machine.apply(&request(1, 2, 1, "b")),
+            Some(Applied::Node(NodeId(2)))
+        );
+        assert_eq!(
+            machine.apply(&request(1, 1, 0, "a")),
+            None,
+            "confirmed, so forgotten"
+        );
+        assert_eq!(
+            machine.apply(&request(2, 1, 0, "c")),
+            Some(Applied::Node(NodeId(3))),
+            "a new incarnation"
+        );
+        assert_eq!(
+            machine.apply(&request(1, 3, 0, "d")),
+            None,
+            "an old incarnation"
+        );
         assert_eq!(machine.config.nodes.len(), 3);
     }
 

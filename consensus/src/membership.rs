@@ -1,28 +1,35 @@
-//! Decides which nodes are alive: heartbeats, node leases, declaring nodes dead, and the barrier between the layers'
-//! recoveries.
+//! Decides which nodes are alive: heartbeats, node leases, declaring nodes dead, and the barrier
+//! between the layers' recoveries.
 //!
-//! Every node sends heartbeats to the leader of Raft, which replies with leases. Only the leader declares nodes dead. It does
-//! so with a command, so all members agree on it before it takes effect.
+//! Every node sends heartbeats to the leader of Raft, which replies with leases. Only the leader
+//! declares nodes dead. It does so with a command, so all members agree on it before it takes
+//! effect.
 //!
 //! Invariants:
 //! - When a silent node is declared dead, its lease has expired on every clock:
-//!   - A lease granted for a heartbeat ends at most `lease` after the node *sent* that heartbeat. The leader declares a
-//!     silent node dead only when more than `lease` has passed since it *received* the last one.
-//!   - A lease also ends at most `lease` after the last time at which a majority of the voters supported the leader. A voter
-//!     supports a leader by returning its time stamp in a heartbeat of the same term. It sent that heartbeat after the stamp,
-//!     and before it supported any later leader. So every later leader is elected after the stamp.
-//!   - A new leader waits for more than `lease` before it declares a silent node dead. It counts from its election, or from
-//!     an earlier moment after which no earlier leader can have had the support of a majority.
-//!   - A leader grants leases only after it has applied an entry of its own term. Before that, an earlier leader's declaration
-//!     may still be in flight. It grants none to a node that it has begun to declare dead.
-//! - A node whose process has definitely exited holds no lease. The leader declares it dead at once, but only that incarnation.
-//!   Only an announced restart delays this.
-//! - A node that leaves because of its paths is declared dead more than `lease` after its last grant (`exclusion`).
+//!   - A lease granted for a heartbeat ends at most `lease` after the node *sent* that heartbeat.
+//!     The leader declares a silent node dead only when more than `lease` has passed since it
+//!     *received* the last one.
+//!   - A lease also ends at most `lease` after the last time at which a majority of the voters
+//!     supported the leader. A voter supports a leader by returning its time stamp in a heartbeat
+//!     of the same term. It sent that heartbeat after the stamp, and before it supported any later
+//!     leader. So every later leader is elected after the stamp.
+//!   - A new leader waits for more than `lease` before it declares a silent node dead. It counts
+//!     from its election, or from an earlier moment after which no earlier leader can have had the
+//!     support of a majority.
+//!   - A leader grants leases only after it has applied an entry of its own term. Before that, an
+//!     earlier leader's declaration may still be in flight. It grants none to a node that it has
+//!     begun to declare dead.
+//! - A node whose process has definitely exited holds no lease. The leader declares it dead at
+//!   once, but only that incarnation. Only an announced restart delays this.
+//! - A node that leaves because of its paths is declared dead more than `lease` after its last
+//!   grant (`exclusion`).
 //! - A node holds a lease only for the incarnation that is up in the configuration.
-//! - A layer is reported as recovered only when every node that is up in the epoch has reported it, in that epoch and
-//!   incarnation.
+//! - A layer is reported as recovered only when every node that is up in the epoch has reported it,
+//!   in that epoch and incarnation.
 //!
-//! The clocks of nodes may differ by any amount. Their rates may differ by as much as `dead - lease` allows.
+//! The clocks of nodes may differ by any amount. Their rates may differ by as much as
+//! `dead - lease` allows.
 //!
 //! Excludes: how members agree on commands (`raft`), and what the layers do to recover.
 
@@ -67,7 +74,8 @@ pub enum Wire {
 }
 
 impl Wire {
-    /// Decodes a message. That of an earlier release lacks up to three fields, and a zero stands for an empty one.
+    /// Decodes a message. That of an earlier release lacks up to three fields, and a zero stands
+    /// for an empty one.
     pub fn decode(bytes: &[u8]) -> postcard::Result<Wire> {
         postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0; 3]].concat()))
     }
@@ -101,7 +109,8 @@ pub struct Heartbeat {
     pub layer: Layer,
     /// Nodes whose processes have exited, with the last incarnation of each.
     pub gone: Vec<(NodeId, Incarnation)>,
-    /// The peers that the node cannot reach. Earlier releases end before this field or the next, so new fields go last.
+    /// The peers that the node cannot reach. Earlier releases end before this field or the next, so
+    /// new fields go last.
     pub paths: Option<PathReport>,
     /// The loss and the traffic on the paths to the peers.
     pub rates: VecMap<NodeId, Rates>,
@@ -179,7 +188,8 @@ pub enum Output {
     Send(NodeId, Wire),
     /// Propose a command. The core does not wait for the reply, and proposes it again if necessary.
     Propose(Command),
-    /// Choose an incarnation greater than this one, make it durable, and return it as [`Input::Incarnation`].
+    /// Choose an incarnation greater than this one, make it durable, and return it as
+    /// [`Input::Incarnation`].
     NewIncarnation(Incarnation),
     /// The lease of this node now ends at this time. Zero if there is none.
     Lease(Instant),
@@ -207,7 +217,8 @@ pub struct Membership {
     /// The newest epoch in any message from another node.
     newest: Epoch,
     gone: VecMap<NodeId, Incarnation>,
-    /// Incarnations that have announced a restart, and until when the leader waits for their successors.
+    /// Incarnations that have announced a restart, and until when the leader waits for their
+    /// successors.
     restarting: VecMap<NodeId, (Incarnation, Instant)>,
     paths: Paths,
     roles: VecSet<Role>,
@@ -221,8 +232,8 @@ pub struct Membership {
     lead: Option<Lead>,
 }
 
-/// When this process last supported a leader, by accepting its time stamp or by being the leader. An earlier process of this
-/// node may have supported one until this process started.
+/// When this process last supported a leader, by accepting its time stamp or by being the leader.
+/// An earlier process of this node may have supported one until this process started.
 #[derive(Clone, Copy, Debug, Default)]
 struct Support {
     term: u64,
@@ -242,7 +253,11 @@ impl Support {
 
     /// The last support of a leader before this term, if known.
     fn before(&self, term: u64) -> Option<Instant> {
-        if self.term < term { self.last } else { self.earlier }
+        if self.term < term {
+            self.last
+        } else {
+            self.earlier
+        }
     }
 }
 
@@ -290,9 +305,15 @@ const RESTART_MAX: Duration = Duration::from_secs(15);
 const LAYERS: [Layer; 4] = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs];
 
 impl Membership {
-    /// Creates the core for a new incarnation of a node. `addr` is where it listens, if the configuration has another
-    /// address.
-    pub fn new(me: NodeId, incarnation: Incarnation, addr: Option<String>, config: Arc<Config>, timing: Timing) -> Self {
+    /// Creates the core for a new incarnation of a node. `addr` is where it listens, if the
+    /// configuration has another address.
+    pub fn new(
+        me: NodeId,
+        incarnation: Incarnation,
+        addr: Option<String>,
+        config: Arc<Config>,
+        timing: Timing,
+    ) -> Self {
         Membership {
             me,
             addr,
@@ -320,7 +341,10 @@ impl Membership {
 
     /// Whether this incarnation of the node is up in the configuration.
     pub fn member(&self) -> bool {
-        self.config.nodes.get(&self.me).is_some_and(|n| n.up && n.incarnation == self.incarnation)
+        self.config
+            .nodes
+            .get(&self.me)
+            .is_some_and(|n| n.up && n.incarnation == self.incarnation)
     }
 
     /// This node's incarnation.
@@ -335,10 +359,15 @@ impl Membership {
 
     /// How far all nodes have recovered in the current epoch.
     pub fn recovered(&self) -> Layer {
-        if self.recovered.0 == self.config.epoch { self.recovered.1 } else { Layer::None }
+        if self.recovered.0 == self.config.epoch {
+            self.recovered.1
+        } else {
+            Layer::None
+        }
     }
 
-    /// Whether other nodes have adopted an epoch that this one has not. They wait until it does, or is declared dead.
+    /// Whether other nodes have adopted an epoch that this one has not. They wait until it does, or
+    /// is declared dead.
     pub fn holds_others_up(&self) -> bool {
         self.newest > self.config.epoch
     }
@@ -378,7 +407,13 @@ impl Membership {
             Input::Config(config) => self.on_config(now, config, out),
             Input::Raft(status) => self.on_raft(now, status, out),
             Input::ProcessGone { node, upto } => {
-                if node != self.me && self.config.nodes.get(&node).is_some_and(|n| n.up && n.incarnation <= upto) {
+                if node != self.me
+                    && self
+                        .config
+                        .nodes
+                        .get(&node)
+                        .is_some_and(|n| n.up && n.incarnation <= upto)
+                {
                     tracing::info!("the daemon of {node} has exited (incarnation {upto})");
                     self.gone.insert(node, upto);
                     self.next_heartbeat = now;
@@ -393,7 +428,12 @@ impl Membership {
             Input::Role(role, true) => _ = self.roles.insert(role),
             Input::Role(role, false) => _ = self.roles.remove(&role),
             Input::Restarting(node) => {
-                self.restarting.extend(self.config.nodes.get(&node).map(|info| (node, (info.incarnation, now + RESTART_MAX))));
+                self.restarting.extend(
+                    self.config
+                        .nodes
+                        .get(&node)
+                        .map(|info| (node, (info.incarnation, now + RESTART_MAX))),
+                );
             }
             Input::Finish { epoch, layer } => self.finish(now, epoch, layer, out),
             Input::Incarnation(incarnation) => {
@@ -414,12 +454,21 @@ impl Membership {
 
     /// The last layer that this node has recovered in the current epoch.
     pub fn finished(&self) -> Layer {
-        if self.finished.0 == self.config.epoch { self.report().1 } else { Layer::None }
+        if self.finished.0 == self.config.epoch {
+            self.report().1
+        } else {
+            Layer::None
+        }
     }
 
     fn report(&self) -> (Epoch, Layer) {
         let (epoch, done) = self.finished;
-        let layer = LAYERS.iter().take_while(|l| done & (1 << **l as u8) != 0).last().copied().unwrap_or(Layer::None);
+        let layer = LAYERS
+            .iter()
+            .take_while(|l| done & (1 << **l as u8) != 0)
+            .last()
+            .copied()
+            .unwrap_or(Layer::None);
         (epoch, layer)
     }
 
@@ -439,7 +488,8 @@ impl Membership {
     }
 
     fn on_recovered(&mut self, epoch: Epoch, layer: Layer, out: &mut Vec<Output>) {
-        // A new leader starts counting from zero, but a layer that all nodes have recovered stays recovered.
+        // A new leader starts counting from zero, but a layer that all nodes have recovered stays
+        // recovered.
         if epoch == self.config.epoch && layer > self.recovered() {
             self.recovered = (epoch, layer);
             out.push(Output::Recovered(epoch, layer));
@@ -450,18 +500,36 @@ impl Membership {
         let was = self.member();
         let old = std::mem::replace(&mut self.config, config);
         let config = Arc::clone(&self.config);
-        let up_as = |node: &NodeId, incarnation| config.nodes.get(node).is_some_and(|n| n.up && n.incarnation == incarnation);
-        self.gone.retain(|node, upto| config.nodes.get(node).is_some_and(|n| n.up && n.incarnation <= *upto));
+        let up_as = |node: &NodeId, incarnation| {
+            config
+                .nodes
+                .get(node)
+                .is_some_and(|n| n.up && n.incarnation == incarnation)
+        };
+        self.gone.retain(|node, upto| {
+            config
+                .nodes
+                .get(node)
+                .is_some_and(|n| n.up && n.incarnation <= *upto)
+        });
         self.paths.on_config(now, &old, &config);
         if was && !self.member() {
-            tracing::warn!("the cluster declared this node dead (epoch {}); the node will ask to rejoin", config.epoch);
+            tracing::warn!(
+                "the cluster declared this node dead (epoch {}); the node will ask to rejoin",
+                config.epoch
+            );
             self.set_lease(Instant(0), out);
             self.next_up = now;
         }
         if let Some(lead) = &mut self.lead {
-            lead.declaring.retain(|node, (incarnation, _)| up_as(node, *incarnation));
+            lead.declaring
+                .retain(|node, (incarnation, _)| up_as(node, *incarnation));
             for (id, info) in config.nodes.iter().filter(|(_, n)| n.up) {
-                if !old.nodes.get(id).is_some_and(|o| o.up && o.incarnation == info.incarnation) {
+                if !old
+                    .nodes
+                    .get(id)
+                    .is_some_and(|o| o.up && o.incarnation == info.incarnation)
+                {
                     lead.peers.entry(*id).or_default().up_since = now;
                 }
             }
@@ -513,7 +581,8 @@ impl Membership {
         let still = now.since(self.last_tick) > self.timing.lease / 2;
         self.last_tick = now;
         if still && let Some(lead) = &mut self.lead {
-            // This process or the whole machine stalled, so the leader cannot know which nodes were silent.
+            // This process or the whole machine stalled, so the leader cannot know which nodes were
+            // silent.
             lead.since = now;
         }
         self.paths.tick(now, still, &self.config);
@@ -523,18 +592,26 @@ impl Membership {
 
     /// Sends a heartbeat if it is due.
     fn beat(&mut self, now: Instant, out: &mut Vec<Output>) {
-        let Some(leader) = self.raft.leader.filter(|l| *l != self.me) else { return };
+        let Some(leader) = self.raft.leader.filter(|l| *l != self.me) else {
+            return;
+        };
         if now < self.next_heartbeat {
             return;
         }
         self.next_heartbeat = now + self.timing.heartbeat;
         let (epoch, layer) = self.report();
-        let unbound = self.support.before(self.raft.term).map_or(Duration::ZERO, |last| now.since(last));
+        let unbound = self
+            .support
+            .before(self.raft.term)
+            .map_or(Duration::ZERO, |last| now.since(last));
         let heartbeat = Heartbeat {
             incarnation: self.incarnation,
             term: self.raft.term,
             sent: now,
-            stamp: self.stamp.filter(|(term, _)| *term == self.raft.term).map(|(_, stamp)| stamp),
+            stamp: self
+                .stamp
+                .filter(|(term, _)| *term == self.raft.term)
+                .map(|(_, stamp)| stamp),
             unbound,
             epoch,
             layer,
@@ -548,7 +625,9 @@ impl Membership {
 
     /// Asks the cluster to admit this node if it is not a member.
     fn come_up(&mut self, now: Instant, out: &mut Vec<Output>) {
-        let Some(info) = self.config.nodes.get(&self.me) else { return };
+        let Some(info) = self.config.nodes.get(&self.me) else {
+            return;
+        };
         if self.member() || now < self.next_up {
             return;
         }
@@ -558,12 +637,17 @@ impl Membership {
             return;
         }
         let addr = self.addr.clone().unwrap_or_else(|| info.addr.clone());
-        // The others already wait for a node that is up. A node that has moved cannot learn which nodes are up.
+        // The others already wait for a node that is up. A node that has moved cannot learn which
+        // nodes are up.
         if !info.up && addr == info.addr && !self.paths.may_enter(now, &self.config) {
             return;
         }
         self.next_up = now + self.timing.retry;
-        out.push(Output::Propose(Command::NodeUp { node: self.me, incarnation: self.incarnation, addr }));
+        out.push(Output::Propose(Command::NodeUp {
+            node: self.me,
+            incarnation: self.incarnation,
+            addr,
+        }));
     }
 
     fn on_grant(&mut self, now: Instant, from: NodeId, grant: Grant, out: &mut Vec<Output>) {
@@ -575,14 +659,19 @@ impl Membership {
                 self.stamp = Some((grant.term, grant.stamp));
             }
             if known.is_none() {
-                // A new leader can grant no lease until its first time stamp comes back, so return it at once.
+                // A new leader can grant no lease until its first time stamp comes back, so return
+                // it at once.
                 self.next_heartbeat = now;
                 self.beat(now, out);
             }
         }
         // A time stamp from the future does not come from this process.
         let lease = grant.lease.min(self.timing.lease);
-        if grant.incarnation == self.incarnation && self.member() && grant.sent <= now && !lease.is_zero() {
+        if grant.incarnation == self.incarnation
+            && self.member()
+            && grant.sent <= now
+            && !lease.is_zero()
+        {
             let until = self.lease_until.max(grant.sent + lease);
             self.set_lease(until, out);
         }
@@ -591,8 +680,14 @@ impl Membership {
 
     /// Panics if an invariant does not hold.
     pub fn check_invariants(&self, now: Instant) {
-        assert!(self.lease_until <= now + self.timing.lease, "the lease exceeds its maximum duration");
-        assert!(self.member() || self.lease_until == Instant(0), "a lease without membership");
+        assert!(
+            self.lease_until <= now + self.timing.lease,
+            "the lease exceeds its maximum duration"
+        );
+        assert!(
+            self.member() || self.lease_until == Instant(0),
+            "a lease without membership"
+        );
         assert_eq!(self.lead.is_some(), self.raft.leading);
     }
 }

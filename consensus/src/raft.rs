@@ -1,16 +1,18 @@
-//! Agreement on the configuration: the `raft` crate's core with this project's log, machine and choice of voters.
+//! Agreement on the configuration: the `raft` crate's core with this project's log, machine and
+//! choice of voters.
 //!
-//! This core has no clock and no I/O. Its owner calls `tick`, `step` and `propose`. After each call it repeats
-//! [`RaftCore::poll`] until there is no more [`Work`], sends the messages and queues the batch. It makes the batches durable
-//! one after the other, and after each it calls [`RaftCore::saved`] and polls again. The core continues meanwhile, so a leader
-//! with a slow disk still sends its heartbeats.
+//! This core has no clock and no I/O. Its owner calls `tick`, `step` and `propose`. After each call
+//! it repeats [`RaftCore::poll`] until there is no more [`Work`], sends the messages and queues the
+//! batch. It makes the batches durable one after the other, and after each it calls
+//! [`RaftCore::saved`] and polls again. The core continues meanwhile, so a leader with a slow disk
+//! still sends its heartbeats.
 //!
 //! Invariants:
 //! - A message that promises something is sent only after the promised state is durable.
-//! - A change of the voters is applied only when its commit is durable. Otherwise a lone old voter could restart with the old
-//!   set and elect itself as a second leader.
-//! - The seed alone decides when elections start, so that runs replay. The random timeouts of the `raft` crate are switched
-//!   off.
+//! - A change of the voters is applied only when its commit is durable. Otherwise a lone old voter
+//!   could restart with the old set and elect itself as a second leader.
+//! - The seed alone decides when elections start, so that runs replay. The random timeouts of the
+//!   `raft` crate are switched off.
 //!
 //! Excludes: which nodes are alive (`membership`).
 
@@ -44,7 +46,8 @@ const TRAILING_ENTRIES: u64 = 64;
 const SNAPSHOT_ENTRIES: u64 = 256;
 /// The maximum number of bytes of entries in one message.
 const APPEND_BYTES_MAX: u64 = 1 << 20;
-/// How many elections in a row a node starts early, after its own start or after the leader's process has exited.
+/// How many elections in a row a node starts early, after its own start or after the leader's
+/// process has exited.
 const HURRIED_ELECTIONS: u32 = 8;
 
 /// A message between the cores of two nodes.
@@ -56,8 +59,8 @@ pub enum RaftWire {
     Request(Request),
     /// A `Request` that was forwarded once. It is not forwarded again.
     Forwarded(Request),
-    /// The sender's knowledge of the configuration. Nodes send this while one of them has lost its Raft state. Programs before
-    /// version 1.0 drop this message and the next.
+    /// The sender's knowledge of the configuration. Nodes send this while one of them has lost its
+    /// Raft state. Programs before version 1.0 drop this message and the next.
     Report(Report),
     /// Asks for a `Report`.
     Inquiry,
@@ -66,24 +69,30 @@ pub enum RaftWire {
 /// The state of Raft that the rest of the node needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The newest term that this node takes part in. It has promised not to support leaders of older terms.
+    /// The newest term that this node takes part in. It has promised not to support leaders of
+    /// older terms.
     pub term: u64,
     /// The leader of the term, if known.
     pub leader: Option<NodeId>,
     /// Whether this node is the leader.
     pub leading: bool,
-    /// Whether this node leads and has applied an entry of its own term. Then it knows everything that earlier leaders
-    /// committed.
+    /// Whether this node leads and has applied an entry of its own term. Then it knows everything
+    /// that earlier leaders committed.
     pub ready: bool,
-    /// The sets of voters. A decision needs a majority of each. Empty on the leader while a change of the voters is pending.
+    /// The sets of voters. A decision needs a majority of each. Empty on the leader while a change
+    /// of the voters is pending.
     pub quorums: Vec<Quorum>,
 }
 
 impl RaftStatus {
-    /// The value that a majority of each set has reached. `None` while the sets are changing, or if too few voters have a
-    /// value.
+    /// The value that a majority of each set has reached. `None` while the sets are changing, or if
+    /// too few voters have a value.
     pub fn majority<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> Option<T>) -> Option<T> {
-        let values: Option<Vec<T>> = self.quorums.iter().map(|quorum| quorum.majority(&value)).collect();
+        let values: Option<Vec<T>> = self
+            .quorums
+            .iter()
+            .map(|quorum| quorum.majority(&value))
+            .collect();
         values?.into_iter().min()
     }
 }
@@ -91,8 +100,8 @@ impl RaftStatus {
 /// The timing of elections, in ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// After the leader has been silent for this long, or at random up to twice as long, other nodes may start an election. A
-    /// leader steps down if no majority responds for this time.
+    /// After the leader has been silent for this long, or at random up to twice as long, other
+    /// nodes may start an election. A leader steps down if no majority responds for this time.
     pub election_ticks: u64,
     /// Ticks between the leader's heartbeats.
     pub heartbeat_ticks: u64,
@@ -103,16 +112,18 @@ pub struct RaftTiming {
 pub struct Work {
     /// Messages to send now.
     pub send: Vec<(NodeId, RaftWire)>,
-    /// A batch to make durable, after all earlier ones. The owner then calls [`RaftCore::saved`], even if the batch is empty.
+    /// A batch to make durable, after all earlier ones. The owner then calls [`RaftCore::saved`],
+    /// even if the batch is empty.
     pub save: Option<Batch>,
     /// Replies to applied requests: the node, its incarnation, the request's number, and the reply.
     pub answers: Vec<(NodeId, Incarnation, u64, Applied)>,
     /// Whether the configuration may have changed.
     pub changed: bool,
-    /// Whether the configuration came as a snapshot from the leader. It may then contain replies that are not in `answers`.
+    /// Whether the configuration came as a snapshot from the leader. It may then contain replies
+    /// that are not in `answers`.
     pub restored: bool,
-    /// Something that the cluster has agreed on and this program does not understand. The node must stop, because its
-    /// configuration would differ from that of the others.
+    /// Something that the cluster has agreed on and this program does not understand. The node must
+    /// stop, because its configuration would differ from that of the others.
     pub unknown: Option<String>,
 }
 
@@ -140,13 +151,19 @@ pub struct RaftCore {
     snapshot_due: bool,
     /// Whether the leader's last heartbeat has counted on entries that this node lacks.
     pub(crate) lacks_entries: bool,
-    /// The last node that has sent a heartbeat although it is down and cannot be the leader of this log.
+    /// The last node that has sent a heartbeat although it is down and cannot be the leader of this
+    /// log.
     pub(crate) other_leader: Option<NodeId>,
 }
 
 /// The step that follows once a batch is durable.
 enum Saving {
-    Ready { number: u64, messages: Vec<Message>, snapshot: Option<Box<SnapshotData>>, commit: u64 },
+    Ready {
+        number: u64,
+        messages: Vec<Message>,
+        snapshot: Option<Box<SnapshotData>>,
+        commit: u64,
+    },
     Commit(u64),
     Compact(u64),
 }
@@ -158,21 +175,34 @@ pub struct RaftError(String);
 
 impl RaftCore {
     /// Restores a core from its saved state.
-    pub fn new(me: NodeId, saved: &Saved, timing: RaftTiming, seed: u64) -> Result<Self, RaftError> {
-        let machine = if saved.snapshot.index == 0 { Machine::default() } else { decode_machine(&saved.snapshot.machine)? };
+    pub fn new(
+        me: NodeId,
+        saved: &Saved,
+        timing: RaftTiming,
+        seed: u64,
+    ) -> Result<Self, RaftError> {
+        let machine = if saved.snapshot.index == 0 {
+            Machine::default()
+        } else {
+            decode_machine(&saved.snapshot.machine)?
+        };
         let log = Log::new(saved)?;
-        let election_tick = usize::try_from(timing.election_ticks).unwrap_or(usize::MAX / 4).max(2);
+        let election_tick = usize::try_from(timing.election_ticks)
+            .unwrap_or(usize::MAX / 4)
+            .max(2);
         let config = raft::Config {
             id: voter(me, saved.memory),
             election_tick,
-            heartbeat_tick: usize::try_from(timing.heartbeat_ticks).unwrap_or(1).clamp(1, election_tick - 1),
+            heartbeat_tick: usize::try_from(timing.heartbeat_ticks)
+                .unwrap_or(1)
+                .clamp(1, election_tick - 1),
             applied: saved.snapshot.index,
             max_size_per_msg: APPEND_BYTES_MAX,
             max_inflight_msgs: 64,
             check_quorum: true,
             pre_vote: true,
-            // The crate draws its election timeout from this range with `thread_rng`. That timeout never fires, so only this core
-            // starts elections, timed by its own seed.
+            // The crate draws its election timeout from this range with `thread_rng`. That timeout
+            // never fires, so only this core starts elections, timed by its own seed.
             min_election_tick: usize::MAX / 2,
             max_election_tick: usize::MAX / 2 + 1,
             ..raft::Config::default()
@@ -187,7 +217,8 @@ impl RaftCore {
             patience: 0,
             lacks_entries: false,
             other_leader: None,
-            // After a start there is usually no leader. If there is one, the other nodes refuse their votes.
+            // After a start there is usually no leader. If there is one, the other nodes refuse
+            // their votes.
             hurried: HURRIED_ELECTIONS,
             saving: VecDeque::new(),
             outbox: Vec::new(),
@@ -211,13 +242,16 @@ impl RaftCore {
         self.raw.raft.raft_log.applied
     }
 
-    /// The command that makes this node a new voter, if the configuration lists an earlier Raft state of it.
+    /// The command that makes this node a new voter, if the configuration lists an earlier Raft
+    /// state of it.
     #[must_use]
     pub fn reintroduction(&self) -> Option<Command> {
         let id = self.raw.raft.id;
         let is_first = id == voter(node(id), 0);
-        (!is_first && !is_current(id, &self.machine.config))
-            .then(|| Command::MemoryLost { node: node(id), memory: (id >> 32) as u32 })
+        (!is_first && !is_current(id, &self.machine.config)).then(|| Command::MemoryLost {
+            node: node(id),
+            memory: (id >> 32) as u32,
+        })
     }
 
     /// Reports this node's knowledge of the configuration.
@@ -227,11 +261,18 @@ impl RaftCore {
         Report::new(memory, has_store.then_some(&self.machine.config), disks)
     }
 
-    /// Begins a new log with a configuration from the disks, as [`lost::judge`] has decided. The others get it after an election.
+    /// Begins a new log with a configuration from the disks, as [`lost::judge`] has decided. The
+    /// others get it after an election.
     pub fn refound(&mut self, config: Config, reports: &VecMap<NodeId, Report>) {
-        let Some(snapshot) = refound::with_all(config, node(self.raw.raft.id), reports) else { return };
+        let Some(snapshot) = refound::with_all(config, node(self.raw.raft.id), reports) else {
+            return;
+        };
         // The core adopts and saves it like a snapshot from a leader, which needs no reply.
-        let mut message = Message { to: self.raw.raft.id, term: snapshot.term, ..Message::default() };
+        let mut message = Message {
+            to: self.raw.raft.id,
+            term: snapshot.term,
+            ..Message::default()
+        };
         message.set_msg_type(MessageType::MsgSnapshot);
         message.set_snapshot(to_snapshot(&snapshot));
         if let Err(e) = self.raw.step(message) {
@@ -246,8 +287,12 @@ impl RaftCore {
         let leading = raft.state == StateRole::Leader;
         let cs = raft.prs().conf().to_conf_state();
         let is_changing = leading && raft.has_pending_conf();
-        let sets = [&cs.voters, &cs.voters_outgoing].into_iter().filter(|set| !set.is_empty() && !is_changing);
-        let quorums = sets.map(|set| Quorum::of(set, &self.machine.config)).collect();
+        let sets = [&cs.voters, &cs.voters_outgoing]
+            .into_iter()
+            .filter(|set| !set.is_empty() && !is_changing);
+        let quorums = sets
+            .map(|set| Quorum::of(set, &self.machine.config))
+            .collect();
         RaftStatus {
             term: raft.term,
             leader: (raft.leader_id != raft::INVALID_ID).then(|| node(raft.leader_id)),
@@ -260,7 +305,9 @@ impl RaftCore {
     /// Advances the time by one tick.
     pub fn tick(&mut self) {
         let raft = &self.raw.raft;
-        let waits = raft.state != StateRole::Leader && raft.promotable() && raft.election_elapsed as u64 + 1 >= self.patience;
+        let waits = raft.state != StateRole::Leader
+            && raft.promotable()
+            && raft.election_elapsed as u64 + 1 >= self.patience;
         if waits {
             self.campaign();
         } else {
@@ -286,16 +333,27 @@ impl RaftCore {
         };
     }
 
-    /// The process of a node has definitely exited. If it was the leader, this node starts an election early.
+    /// The process of a node has definitely exited. If it was the leader, this node starts an
+    /// election early.
     pub fn process_gone(&mut self, gone: NodeId) {
         let raft = &mut self.raw.raft;
-        if raft.leader_id == raft::INVALID_ID || node(raft.leader_id) != gone || raft.state == StateRole::Leader {
+        if raft.leader_id == raft::INVALID_ID
+            || node(raft.leader_id) != gone
+            || raft.state == StateRole::Leader
+        {
             return;
         }
         raft.leader_id = raft::INVALID_ID;
         self.hurried = HURRIED_ELECTIONS;
         let me = raft.id;
-        let before = raft.prs().conf().voters().ids().iter().filter(|v| *v < me && node(*v) != gone).count() as u64;
+        let before = raft
+            .prs()
+            .conf()
+            .voters()
+            .ids()
+            .iter()
+            .filter(|v| *v < me && node(*v) != gone)
+            .count() as u64;
         // The voters stand for election one after the other, so that the first one runs unopposed.
         self.patience = raft.election_elapsed as u64 + 1 + 2 * before;
     }
@@ -307,11 +365,22 @@ impl RaftCore {
             Err(e) => return tracing::warn!("{from} sent a malformed raft message: {e}"),
         };
         if node(message.from) != from || node(message.to) != node(self.raw.raft.id) {
-            return tracing::warn!("{from} sent a raft message from {} to {}", message.from, message.to);
+            return tracing::warn!(
+                "{from} sent a raft message from {} to {}",
+                message.from,
+                message.to
+            );
         }
         let is_heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         let leads = self.raw.raft.state == StateRole::Leader;
-        if is_heartbeat && self.machine.config.nodes.get(&from).is_some_and(|sender| !sender.up && (leads || !sender.voter)) {
+        if is_heartbeat
+            && self
+                .machine
+                .config
+                .nodes
+                .get(&from)
+                .is_some_and(|sender| !sender.up && (leads || !sender.voter))
+        {
             self.other_leader = Some(from);
         }
         if message.to != self.raw.raft.id {
@@ -323,9 +392,11 @@ impl RaftCore {
             self.lacks_entries = message.commit > last;
         }
         if is_heartbeat && self.lacks_entries {
-            // The crate would panic. The message shows that this node has lost entries that it had acknowledged.
+            // The crate would panic. The message shows that this node has lost entries that it had
+            // acknowledged.
             return tracing::error!(
-                "the leader {from} expects log entry {}, but this node's log ends at {last}; stop pulsard, delete raft.redb in its state directory, and start it",
+                "the leader {from} expects log entry {}, but this node's log ends at {last}; stop \
+                 pulsard, delete raft.redb in its state directory, and start it",
                 message.commit
             );
         }
@@ -339,30 +410,49 @@ impl RaftCore {
 
     /// Notes that messages to a node may have been lost.
     pub fn unreachable(&mut self, peer: NodeId) {
-        let voters: Vec<u64> = self.raw.raft.prs().iter().map(|(id, _)| *id).filter(|id| node(*id) == peer).collect();
-        voters.into_iter().for_each(|id| self.raw.report_unreachable(id));
+        let voters: Vec<u64> = self
+            .raw
+            .raft
+            .prs()
+            .iter()
+            .map(|(id, _)| *id)
+            .filter(|id| node(*id) == peer)
+            .collect();
+        voters
+            .into_iter()
+            .for_each(|id| self.raw.report_unreachable(id));
     }
 
     /// Appends a request if this node is the leader. Returns whether it did.
     pub fn propose(&mut self, request: &Request) -> bool {
         self.raw.raft.state == StateRole::Leader
-            && postcard::to_allocvec(request).is_ok_and(|data| self.raw.propose(Vec::new(), data).is_ok())
+            && postcard::to_allocvec(request)
+                .is_ok_and(|data| self.raw.propose(Vec::new(), data).is_ok())
     }
 
     /// On the leader, moves the set of voters one step towards the one in the configuration.
     pub fn reconcile(&mut self) {
         let raft = &self.raw.raft;
-        if raft.state != StateRole::Leader || raft.has_pending_conf() || !raft.apply_to_current_term() {
+        if raft.state != StateRole::Leader
+            || raft.has_pending_conf()
+            || !raft.apply_to_current_term()
+        {
             return;
         }
         let cs = raft.prs().conf().to_conf_state();
         if let Some(successor) = self.successor().filter(|_| cs.voters_outgoing.is_empty()) {
-            tracing::debug!("this node is losing its vote, and transfers leadership to {}", node(successor));
+            tracing::debug!(
+                "this node is losing its vote, and transfers leadership to {}",
+                node(successor)
+            );
             return self.raw.transfer_leader(successor);
         }
-        let Some(change) = next_change(&cs, &self.machine.config, raft.id) else { return };
+        let Some(change) = next_change(&cs, &self.machine.config, raft.id) else {
+            return;
+        };
         let next = voters_after(&cs, &change);
-        let speaks = |id: &u64| *id == raft.id || raft.prs().get(*id).is_some_and(|peer| peer.recent_active);
+        let speaks =
+            |id: &u64| *id == raft.id || raft.prs().get(*id).is_some_and(|peer| peer.recent_active);
         if next.iter().filter(|id| speaks(id)).count() <= next.len() / 2 {
             // Without a majority of the next voters the cluster would have no leader.
             return;
@@ -374,29 +464,47 @@ impl RaftCore {
 
     /// On the leader, asks another voter to take over.
     pub fn hand_over(&mut self, heir: NodeId) {
-        if let Some(info) = self.machine.config.nodes.get(&heir).filter(|_| self.raw.raft.state == StateRole::Leader) {
+        if let Some(info) = self
+            .machine
+            .config
+            .nodes
+            .get(&heir)
+            .filter(|_| self.raw.raft.state == StateRole::Leader)
+        {
             self.raw.transfer_leader(voter(heir, info.memory));
         }
     }
 
-    /// The node that must become the leader if this node loses its vote: the remaining voter with the longest log.
+    /// The node that must become the leader if this node loses its vote: the remaining voter with
+    /// the longest log.
     fn successor(&self) -> Option<u64> {
         let raft = &self.raw.raft;
         let config = &self.machine.config;
-        let votes = |id: u64| is_current(id, config) && config.nodes.get(&node(id)).is_some_and(|n| n.voter);
+        let votes = |id: u64| {
+            is_current(id, config) && config.nodes.get(&node(id)).is_some_and(|n| n.voter)
+        };
         if votes(raft.id) {
             return None;
         }
         let conf = raft.prs().conf().to_conf_state();
-        let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && conf.voters.contains(id) && votes(**id));
-        others.filter(|(_, p)| p.recent_active).max_by_key(|(id, p)| (p.matched, **id)).map(|(id, _)| *id)
+        let others = raft
+            .prs()
+            .iter()
+            .filter(|(id, _)| **id != raft.id && conf.voters.contains(id) && votes(**id));
+        others
+            .filter(|(_, p)| p.recent_active)
+            .max_by_key(|(id, p)| (p.matched, **id))
+            .map(|(id, _)| *id)
     }
 
     /// The next piece of work, if there is any.
     pub fn poll(&mut self) -> Option<Work> {
         if !self.outbox.is_empty() {
             let messages = std::mem::take(&mut self.outbox);
-            return Some(Work { send: self.outgoing(messages), ..Work::default() });
+            return Some(Work {
+                send: self.outgoing(messages),
+                ..Work::default()
+            });
         }
         if let Some(snapshot) = self.restore.take() {
             return Some(self.take_over(&snapshot));
@@ -407,15 +515,25 @@ impl RaftCore {
             }
             if !self.saving.iter().any(|s| matches!(s, Saving::Commit(_))) {
                 let commit = self.raw.raft.raft_log.committed;
-                let hard = Hard { commit, ..hard(&self.raw.raft.hard_state()) };
+                let hard = Hard {
+                    commit,
+                    ..hard(&self.raw.raft.hard_state())
+                };
                 self.saving.push_back(Saving::Commit(commit));
-                return Some(Work { save: Some(Batch { hard: Some(hard), ..Batch::default() }), ..Work::default() });
+                return Some(Work {
+                    save: Some(Batch {
+                        hard: Some(hard),
+                        ..Batch::default()
+                    }),
+                    ..Work::default()
+                });
             }
         }
         if let Some(work) = self.snapshot() {
             return Some(work);
         }
-        // Only a leader continues while a batch is being made durable. The messages of other nodes promise that it is durable.
+        // Only a leader continues while a batch is being made durable. The messages of other nodes
+        // promise that it is durable.
         let leads = self.raw.raft.state == StateRole::Leader;
         let may = self.saving.is_empty() || (leads && self.led);
         if !may || !self.raw.has_ready() {
@@ -429,7 +547,11 @@ impl RaftCore {
         let mut ready = self.raw.ready();
         let messages = ready.take_messages();
         let send = self.outgoing(messages);
-        let mut save = Batch { hard: ready.hs().map(hard), lazy: !ready.must_sync(), ..Batch::default() };
+        let mut save = Batch {
+            hard: ready.hs().map(hard),
+            lazy: !ready.must_sync(),
+            ..Batch::default()
+        };
         let log = self.raw.mut_store();
         let mut snapshot = None;
         if !ready.snapshot().is_empty() {
@@ -448,9 +570,18 @@ impl RaftCore {
         }
         self.committed.extend(ready.take_committed_entries());
         let messages = ready.take_persisted_messages();
-        self.saving.push_back(Saving::Ready { number: ready.number(), messages, snapshot, commit });
+        self.saving.push_back(Saving::Ready {
+            number: ready.number(),
+            messages,
+            snapshot,
+            commit,
+        });
         self.raw.advance_append_async(ready);
-        Work { send, save: Some(save), ..Work::default() }
+        Work {
+            send,
+            save: Some(save),
+            ..Work::default()
+        }
     }
 
     /// The oldest batch that `poll` returned is durable.
@@ -459,7 +590,12 @@ impl RaftCore {
             None => {}
             Some(Saving::Commit(commit)) => self.durable_commit = self.durable_commit.max(commit),
             Some(Saving::Compact(to)) => self.raw.mut_store().compact(to),
-            Some(Saving::Ready { number, messages, snapshot, commit }) => {
+            Some(Saving::Ready {
+                number,
+                messages,
+                snapshot,
+                commit,
+            }) => {
                 self.durable_commit = self.durable_commit.max(commit);
                 self.raw.on_persist_ready(number);
                 self.outbox.extend(messages);
@@ -473,17 +609,30 @@ impl RaftCore {
     fn take_over(&mut self, snapshot: &SnapshotData) -> Work {
         match decode_machine(&snapshot.machine) {
             Ok(machine) => self.machine = machine,
-            Err(e) => return Work { unknown: Some(format!("the leader's configuration: {e}")), ..Work::default() },
+            Err(e) => {
+                return Work {
+                    unknown: Some(format!("the leader's configuration: {e}")),
+                    ..Work::default()
+                };
+            }
         }
         // The snapshot contains the effects of all older entries.
         self.committed.retain(|e| e.index > snapshot.index);
         self.raw.advance_apply_to(snapshot.index);
-        Work { changed: true, restored: true, ..Work::default() }
+        Work {
+            changed: true,
+            restored: true,
+            ..Work::default()
+        }
     }
 
     /// Whether the commits of all pending voter changes are durable.
     fn may_apply(&self) -> bool {
-        let change = self.committed.iter().rev().find(|e| e.get_entry_type() != EntryType::EntryNormal);
+        let change = self
+            .committed
+            .iter()
+            .rev()
+            .find(|e| e.get_entry_type() != EntryType::EntryNormal);
         change.is_none_or(|e| e.index <= self.durable_commit)
     }
 
@@ -511,13 +660,27 @@ impl RaftCore {
         let log = self.raw.store();
         let term = raft::Storage::term(log, applied).ok()?;
         let voters = from_conf_state(&self.raw.raft.prs().conf().to_conf_state());
-        let snapshot = SnapshotData { index: applied, term, voters, machine };
-        let compact_to = applied.saturating_sub(TRAILING_ENTRIES).max(log.compacted.0);
+        let snapshot = SnapshotData {
+            index: applied,
+            term,
+            voters,
+            machine,
+        };
+        let compact_to = applied
+            .saturating_sub(TRAILING_ENTRIES)
+            .max(log.compacted.0);
         self.saving.push_back(Saving::Compact(compact_to));
         self.raw.mut_store().snapshot = snapshot.clone();
         self.snapshot_due = false;
-        let save = Batch { snapshot: Some(snapshot), compact_to: Some(compact_to), ..Batch::default() };
-        Some(Work { save: Some(save), ..Work::default() })
+        let save = Batch {
+            snapshot: Some(snapshot),
+            compact_to: Some(compact_to),
+            ..Batch::default()
+        };
+        Some(Work {
+            save: Some(save),
+            ..Work::default()
+        })
     }
 
     fn apply(&mut self, entry: &Entry, work: &mut Work) -> Result<(), postcard::Error> {
@@ -527,7 +690,8 @@ impl RaftCore {
                 let request: Request = postcard::from_bytes(&entry.data)?;
                 if let Some(applied) = self.machine.apply(&request) {
                     tracing::debug!(index = entry.index, command = ?request.command, answer = ?applied, "applied");
-                    work.answers.push((request.origin, request.life, request.number, applied));
+                    work.answers
+                        .push((request.origin, request.life, request.number, applied));
                 }
                 work.changed = true;
             }
@@ -537,7 +701,10 @@ impl RaftCore {
                 } else {
                     ConfChange::parse_from_bytes(&entry.data).map(|c| voters::upgrade(&c))
                 };
-                match change.map_err(|e| e.to_string()).and_then(|c| self.raw.apply_conf_change(&c).map_err(|e| e.to_string())) {
+                match change
+                    .map_err(|e| e.to_string())
+                    .and_then(|c| self.raw.apply_conf_change(&c).map_err(|e| e.to_string()))
+                {
                     Ok(cs) => {
                         tracing::info!(voters = ?cs.voters, learners = ?cs.learners, outgoing = ?cs.voters_outgoing, "voters changed");
                         // New nodes start from a snapshot that lists them.
@@ -550,8 +717,8 @@ impl RaftCore {
         Ok(())
     }
 
-    /// Encodes messages. Reports each snapshot as delivered when it is sent. If it was lost, the follower rejects the next
-    /// append and the leader sends another snapshot.
+    /// Encodes messages. Reports each snapshot as delivered when it is sent. If it was lost, the
+    /// follower rejects the next append and the leader sends another snapshot.
     fn outgoing(&mut self, messages: Vec<Message>) -> Vec<(NodeId, RaftWire)> {
         let mut out = Vec::with_capacity(messages.len());
         for message in messages {
@@ -571,64 +738,121 @@ impl RaftCore {
     pub fn check_invariants(&self) {
         self.machine.config.check_invariants();
         let log = self.raw.store();
-        let gap = log.entries.iter().zip(log.compacted.0 + 1..).find(|(entry, next)| entry.index != *next);
+        let gap = log
+            .entries
+            .iter()
+            .zip(log.compacted.0 + 1..)
+            .find(|(entry, next)| entry.index != *next);
         assert!(gap.is_none(), "the log has a gap at {gap:?}");
-        assert!(log.snapshot.index >= log.compacted.0 && self.raw.raft.raft_log.applied <= self.raw.raft.raft_log.committed);
+        assert!(
+            log.snapshot.index >= log.compacted.0
+                && self.raw.raft.raft_log.applied <= self.raw.raft.raft_log.committed
+        );
     }
 }
 
-/// The first state of a new cluster with one node. It goes into the node's store before the first start.
+/// The first state of a new cluster with one node. It goes into the node's store before the first
+/// start.
 #[must_use]
 pub fn bootstrap(config: Config, first: NodeId) -> Batch {
     let machine = encode_machine(&Machine::new(config)).unwrap_or_default();
-    let voters = Voters { voters: vec![voter(first, 0)], ..Voters::default() };
-    // The cluster begins with a snapshot instead of an empty log, so that every other node begins with a snapshot as well.
-    let snapshot = SnapshotData { index: 1, term: 1, voters, machine };
-    let hard = Hard { term: 1, vote: 0, commit: 1 };
-    Batch { snapshot: Some(snapshot), reset_log: true, compact_to: Some(1), hard: Some(hard), ..Batch::default() }
+    let voters = Voters {
+        voters: vec![voter(first, 0)],
+        ..Voters::default()
+    };
+    // The cluster begins with a snapshot instead of an empty log, so that every other node begins
+    // with a snapshot as well.
+    let snapshot = SnapshotData {
+        index: 1,
+        term: 1,
+        voters,
+        machine,
+    };
+    let hard = Hard {
+        term: 1,
+        vote: 0,
+        commit: 1,
+    };
+    Batch {
+        snapshot: Some(snapshot),
+        reset_log: true,
+        compact_to: Some(1),
+        hard: Some(hard),
+        ..Batch::default()
+    }
 }
 
-/// Format version: the first byte of an encoded state machine. Version 1 has no feature bits. Version 2 does not support leaving
-/// disks and nodes.
+/// Format version: the first byte of an encoded state machine. Version 1 has no feature bits.
+/// Version 2 does not support leaving disks and nodes.
 const MACHINE_VERSION: u8 = 3;
 
-/// The levels that have a feature bit, from the lowest bit up. The bits follow the version. A program refuses a state with a bit
-/// that it does not know. The sections name each higher level.
-const FEATURES: [Level; 4] = [Level::POOL, Level::SHRINKING, Level::SAFEGUARDS, Level::PLANNER];
+/// The levels that have a feature bit, from the lowest bit up. The bits follow the version. A
+/// program refuses a state with a bit that it does not know. The sections name each higher level.
+const FEATURES: [Level; 4] = [
+    Level::POOL,
+    Level::SHRINKING,
+    Level::SAFEGUARDS,
+    Level::PLANNER,
+];
 const FEATURES_KNOWN: u64 = (1 << FEATURES.len()) - 1;
 
 pub(crate) fn encode_machine(machine: &Machine) -> Option<Vec<u8>> {
     let mut bytes = vec![MACHINE_VERSION];
-    let reached = FEATURES.iter().filter(|level| machine.config.level >= **level).count();
+    let reached = FEATURES
+        .iter()
+        .filter(|level| machine.config.level >= **level)
+        .count();
     bytes.extend_from_slice(&((1u64 << reached) - 1).to_le_bytes());
-    let encoded = postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_sections(bytes));
-    encoded.map_err(|e| tracing::error!("cannot encode the cluster state: {e}")).ok()
+    let encoded =
+        postcard::to_extend(machine, bytes).and_then(|bytes| machine.config.append_sections(bytes));
+    encoded
+        .map_err(|e| tracing::error!("cannot encode the cluster state: {e}"))
+        .ok()
 }
 
 /// The digest of the configuration that follows from the entries up to `index`.
 pub(crate) fn digest(config: &Config, index: u64) -> Option<Digest> {
     let bytes = encode_machine(&Machine::new(config.clone()))?;
-    Some(Digest { format: MACHINE_VERSION, index, hash: *blake3::hash(&bytes).as_bytes().first_chunk()? })
+    Some(Digest {
+        format: MACHINE_VERSION,
+        index,
+        hash: *blake3::hash(&bytes).as_bytes().first_chunk()?,
+    })
 }
 
 pub(crate) fn decode_machine(bytes: &[u8]) -> Result<Machine, RaftError> {
-    let (version, rest) = bytes.split_first().ok_or_else(|| RaftError("it is empty".into()))?;
+    let (version, rest) = bytes
+        .split_first()
+        .ok_or_else(|| RaftError("it is empty".into()))?;
     let (features, body) = match version {
         1 => (0, rest),
         2 | 3 => match rest.split_first_chunk() {
             Some((features, body)) => (u64::from_le_bytes(*features), body),
             None => return Err(RaftError("it is cut off".into())),
         },
-        _ => return Err(RaftError(format!("its version is {version}, this program reads versions 1 to {MACHINE_VERSION}"))),
+        _ => {
+            return Err(RaftError(format!(
+                "its version is {version}, this program reads versions 1 to {MACHINE_VERSION}"
+            )));
+        }
     };
     if features & !FEATURES_KNOWN != 0 {
         let unknown = features & !FEATURES_KNOWN;
-        return Err(RaftError(format!("a newer program has written it (unknown features {unknown:#x}); use that one")));
+        return Err(RaftError(format!(
+            "a newer program has written it (unknown features {unknown:#x}); use that one"
+        )));
     }
-    let with_sections = |(mut machine, rest): (Machine, _)| machine.config.read_sections(rest).map(|()| machine);
-    let machine = if *version < 3 { Machine::decode_2(body) } else { postcard::take_from_bytes(body).and_then(with_sections) };
+    let with_sections =
+        |(mut machine, rest): (Machine, _)| machine.config.read_sections(rest).map(|()| machine);
+    let machine = if *version < 3 {
+        Machine::decode_2(body)
+    } else {
+        postcard::take_from_bytes(body).and_then(with_sections)
+    };
     match machine.map_err(|e| RaftError(e.to_string()))? {
-        machine if machine.config.level > Level::OWN => Err(RaftError("a newer program has written it; use that one".into())),
+        machine if machine.config.level > Level::OWN => Err(RaftError(
+            "a newer program has written it; use that one".into(),
+        )),
         machine => Ok(machine),
     }
 }
@@ -643,7 +867,9 @@ impl slog::Drain for TracingDrain {
     fn log(&self, record: &slog::Record<'_>, _: &slog::OwnedKVList) -> Result<(), slog::Never> {
         match record.level() {
             slog::Level::Critical => tracing::error!(target: "raft", "{}", record.msg()),
-            slog::Level::Error | slog::Level::Warning => tracing::debug!(target: "raft", "{}", record.msg()),
+            slog::Level::Error | slog::Level::Warning => {
+                tracing::debug!(target: "raft", "{}", record.msg())
+            }
             _ => tracing::trace!(target: "raft", "{}", record.msg()),
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! The state that Raft keeps on disk, and the interface to it.
 //!
 //! Invariants of every store:
-//! - When `save` resolves, the batch and all earlier ones are durable. Only a lazy batch may become durable later. A crash
-//!   before that keeps the whole batch or loses all of it.
+//! - When `save` resolves, the batch and all earlier ones are durable. Only a lazy batch may become
+//!   durable later. A crash before that keeps the whole batch or loses all of it.
 //! - `load` returns the result of all batches saved so far.
 //!
 //! Excludes: the format on disk (`shell::redb_store`), the meaning of the bytes (`machine`).
@@ -84,7 +84,8 @@ pub struct Batch {
     pub incarnation: Option<Incarnation>,
     /// Replaces the stored snapshot.
     pub snapshot: Option<SnapshotData>,
-    /// Whether the snapshot replaces the whole log before this batch, for example because it came from the leader.
+    /// Whether the snapshot replaces the whole log before this batch, for example because it came
+    /// from the leader.
     pub reset_log: bool,
     /// Entries up to this one are no longer needed.
     pub compact_to: Option<u64>,
@@ -92,21 +93,27 @@ pub struct Batch {
     pub entries: Vec<LogEntry>,
     /// Replaces the stored value.
     pub hard: Option<Hard>,
-    /// Whether nothing depends on this batch. It may become durable later, with the next batch that is not lazy.
+    /// Whether nothing depends on this batch. It may become durable later, with the next batch that
+    /// is not lazy.
     pub lazy: bool,
 }
 
 impl Batch {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
-        *self == Batch { lazy: self.lazy, ..Batch::default() }
+        *self
+            == Batch {
+                lazy: self.lazy,
+                ..Batch::default()
+            }
     }
 }
 
 /// Everything that a store holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Saved {
-    /// The id of this Raft state: 0 for the first one, a random number for each that replaces a lost one.
+    /// The id of this Raft state: 0 for the first one, a random number for each that replaces a
+    /// lost one.
     pub memory: u32,
     /// The node's last incarnation.
     pub incarnation: Incarnation,
@@ -138,7 +145,16 @@ pub trait Store: Send + Sync + 'static {
 impl Saved {
     /// Applies a batch to the state.
     pub fn apply(&mut self, batch: Batch) {
-        let Batch { memory, incarnation, snapshot, reset_log, compact_to, entries, hard, lazy: _ } = batch;
+        let Batch {
+            memory,
+            incarnation,
+            snapshot,
+            reset_log,
+            compact_to,
+            entries,
+            hard,
+            lazy: _,
+        } = batch;
         self.memory = memory.unwrap_or(self.memory);
         self.incarnation = incarnation.unwrap_or(self.incarnation);
         self.hard = hard.unwrap_or(self.hard);
@@ -182,7 +198,13 @@ impl MemoryStore {
 
     /// A store that holds a state, as if it was restored from a backup.
     pub fn with(saved: Saved) -> Self {
-        MemoryStore { state: Mutex::new(MemoryState { durable: saved.clone(), newest: saved, saves: 0 }) }
+        MemoryStore {
+            state: Mutex::new(MemoryState {
+                durable: saved.clone(),
+                newest: saved,
+                saves: 0,
+            }),
+        }
     }
 
     /// How many batches were saved.

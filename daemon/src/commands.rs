@@ -27,7 +27,8 @@ use tokio::sync::watch;
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Creates a join token that is valid for a time and for a number of machines (`None`: any number).
-pub(crate) type JoinTokens = Arc<dyn Fn(Duration, Option<u32>) -> BoxFuture<'static, Outcome<String>> + Send + Sync>;
+pub(crate) type JoinTokens =
+    Arc<dyn Fn(Duration, Option<u32>) -> BoxFuture<'static, Outcome<String>> + Send + Sync>;
 
 /// The daemon, as commands see it.
 pub(crate) struct Commands {
@@ -45,9 +46,18 @@ pub(crate) struct Commands {
 }
 
 impl Handler for Commands {
-    fn handle(self: Arc<Self>, request: Request, _: Peer, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
+    fn handle(
+        self: Arc<Self>,
+        request: Request,
+        _: Peer,
+        fd: Option<OwnedFd>,
+        answers: Answers,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let answer = self.answer(request, fd, &answers).await.unwrap_or_else(|e| Answer::error(e.message));
+            let answer = self
+                .answer(request, fd, &answers)
+                .await
+                .unwrap_or_else(|e| Answer::error(e.message));
             let _ = answers.send(answer).await;
         })
     }
@@ -56,11 +66,22 @@ impl Handler for Commands {
 /// Reports the progress of long work to a client. A slow client may miss steps, but not the end.
 fn tell(answers: &Answers) -> Tell {
     let answers = answers.clone();
-    Arc::new(move |text, done, total| drop(answers.try_send(Answer::Progress { text: text.into(), done, total })))
+    Arc::new(move |text, done, total| {
+        drop(answers.try_send(Answer::Progress {
+            text: text.into(),
+            done,
+            total,
+        }))
+    })
 }
 
 impl Commands {
-    async fn answer(self: &Arc<Self>, request: Request, fd: Option<OwnedFd>, answers: &Answers) -> Outcome<Answer> {
+    async fn answer(
+        self: &Arc<Self>,
+        request: Request,
+        fd: Option<OwnedFd>,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
         self.guard_services(&request).await?;
         Box::pin(self.guard_volumes(&request)).await?;
         match request {
@@ -71,59 +92,179 @@ impl Commands {
                 Ok(Answer::EndOfEvents)
             }
             Request::Token => self.token_make(TOKEN_LIFETIME, None).await,
-            Request::TokenMake { valid_s, uses } => self.token_make(Duration::from_secs(valid_s), uses).await,
-            Request::TokenList => Ok(Answer::Tokens { tokens: self.node.token_list().await? }),
-            Request::TokenRevoke { token } => self.node.token_revoke(token.as_deref()).await.map(Answer::done),
-            Request::DiskAdd { path, size_bytes, overwrite, sparse } => {
+            Request::TokenMake { valid_s, uses } => {
+                self.token_make(Duration::from_secs(valid_s), uses).await
+            }
+            Request::TokenList => Ok(Answer::Tokens {
+                tokens: self.node.token_list().await?,
+            }),
+            Request::TokenRevoke { token } => self
+                .node
+                .token_revoke(token.as_deref())
+                .await
+                .map(Answer::done),
+            Request::DiskAdd {
+                path,
+                size_bytes,
+                overwrite,
+                sparse,
+            } => {
                 let (this, tell) = (self.clone(), tell(answers));
-                let wanted = Wanted { path, size: size_bytes, overwrite, sparse };
-                in_full(async move { this.disk_add(&wanted, &tell).await }).await.map(Answer::done)
+                let wanted = Wanted {
+                    path,
+                    size: size_bytes,
+                    overwrite,
+                    sparse,
+                };
+                in_full(async move { this.disk_add(&wanted, &tell).await })
+                    .await
+                    .map(Answer::done)
             }
-            Request::DiskReplace { old, path, size_bytes, overwrite, sparse } => {
+            Request::DiskReplace {
+                old,
+                path,
+                size_bytes,
+                overwrite,
+                sparse,
+            } => {
                 let (this, tell) = (self.clone(), tell(answers));
-                let wanted = Wanted { path, size: size_bytes, overwrite, sparse };
-                in_full(async move { this.disk_replace(DiskId(old), &wanted, &tell).await }).await.map(Answer::done)
+                let wanted = Wanted {
+                    path,
+                    size: size_bytes,
+                    overwrite,
+                    sparse,
+                };
+                in_full(async move { this.disk_replace(DiskId(old), &wanted, &tell).await })
+                    .await
+                    .map(Answer::done)
             }
-            Request::NodeRemove { node, accept_loss, dry_run, cancel } => {
-                self.node.node_remove(&node, How { dry_run, cancel, accept_loss }, answers).await.map(Answer::done)
+            Request::NodeRemove {
+                node,
+                accept_loss,
+                dry_run,
+                cancel,
+            } => self
+                .node
+                .node_remove(
+                    &node,
+                    How {
+                        dry_run,
+                        cancel,
+                        accept_loss,
+                    },
+                    answers,
+                )
+                .await
+                .map(Answer::done),
+            Request::DiskRemove {
+                disk,
+                dry_run,
+                cancel,
+            } => {
+                let how = How {
+                    dry_run,
+                    cancel,
+                    ..How::default()
+                };
+                self.node
+                    .disk_remove(DiskId(disk), how, answers)
+                    .await
+                    .map(Answer::done)
             }
-            Request::DiskRemove { disk, dry_run, cancel } => {
-                let how = How { dry_run, cancel, ..How::default() };
-                self.node.disk_remove(DiskId(disk), how, answers).await.map(Answer::done)
-            }
-            Request::Drain { target, dry_run, cancel } => {
-                self.node.drain(&target, How { dry_run, cancel, ..How::default() }, answers).await.map(Answer::done)
-            }
-            Request::DiskAdoptDryRun { path } => self.disk_adopt(&path, true, answers).await.map(Answer::done),
+            Request::Drain {
+                target,
+                dry_run,
+                cancel,
+            } => self
+                .node
+                .drain(
+                    &target,
+                    How {
+                        dry_run,
+                        cancel,
+                        ..How::default()
+                    },
+                    answers,
+                )
+                .await
+                .map(Answer::done),
+            Request::DiskAdoptDryRun { path } => self
+                .disk_adopt(&path, true, answers)
+                .await
+                .map(Answer::done),
             Request::DiskAdopt { path } => {
                 let (this, answers) = (self.clone(), answers.clone());
-                in_full(async move { this.disk_adopt(&path, false, &answers).await }).await.map(Answer::done)
+                in_full(async move { this.disk_adopt(&path, false, &answers).await })
+                    .await
+                    .map(Answer::done)
             }
-            Request::FsDelete { fs, dry_run } => {
-                self.node.fs_delete(&fs, How { dry_run, ..How::default() }, answers).await.map(Answer::done)
+            Request::FsDelete { fs, dry_run } => self
+                .node
+                .fs_delete(
+                    &fs,
+                    How {
+                        dry_run,
+                        ..How::default()
+                    },
+                    answers,
+                )
+                .await
+                .map(Answer::done),
+            Request::FsGrow {
+                fs,
+                size_bytes: by,
+                dry_run,
+            } => self
+                .node
+                .fs_grow(&fs, by, dry_run, answers)
+                .await
+                .map(Answer::done),
+            Request::FsSet {
+                fs,
+                setting,
+                dry_run,
+            } => self
+                .node
+                .fs_set(&fs, setting, dry_run, answers)
+                .await
+                .map(Answer::done),
+            Request::FsTrim { fs, dry_run } => {
+                self.node.fs_trim(&fs, dry_run).await.map(Answer::done)
             }
-            Request::FsGrow { fs, size_bytes: by, dry_run } => {
-                self.node.fs_grow(&fs, by, dry_run, answers).await.map(Answer::done)
-            }
-            Request::FsSet { fs, setting, dry_run } => self.node.fs_set(&fs, setting, dry_run, answers).await.map(Answer::done),
-            Request::FsTrim { fs, dry_run } => self.node.fs_trim(&fs, dry_run).await.map(Answer::done),
             Request::Balance(action) => {
                 self.node.balance(action).await?;
-                Ok(Answer::done(tokio::task::block_in_place(|| node::admin::describe_balance((*self.node.config()).clone()))))
+                Ok(Answer::done(tokio::task::block_in_place(|| {
+                    node::admin::describe_balance((*self.node.config()).clone())
+                })))
             }
             Request::Mkfs(order) => self.mkfs(order, None).await.map(Answer::done),
-            Request::MkfsWithSpread(order, key) => self.mkfs(order, Some(key)).await.map(Answer::done),
-            Request::NodeLabel { node, labels } => self.node.label(&node, &labels, answers).await.map(Answer::done),
-            Request::Mount { fs, dir, options, hidden_root } => {
-                let fd = fd.ok_or_else(|| Failure::new("the mount request came without a file descriptor of /dev/fuse"))?;
+            Request::MkfsWithSpread(order, key) => {
+                self.mkfs(order, Some(key)).await.map(Answer::done)
+            }
+            Request::NodeLabel { node, labels } => self
+                .node
+                .label(&node, &labels, answers)
+                .await
+                .map(Answer::done),
+            Request::Mount {
+                fs,
+                dir,
+                options,
+                hidden_root,
+            } => {
+                let fd = fd.ok_or_else(|| {
+                    Failure::new("the mount request came without a file descriptor of /dev/fuse")
+                })?;
                 let mounts = self.mounts.clone();
-                let served = in_full(async move { mounts.mount(&fs, &dir, options, fd, hidden_root).await });
+                let served =
+                    in_full(async move { mounts.mount(&fs, &dir, options, fd, hidden_root).await });
                 tokio::pin!(served);
                 loop {
                     tokio::select! {
                         biased;
                         served = &mut served => return served.map(|()| Answer::done("")),
-                        // The cluster may have no majority yet. That can take a while if machines start one after the other.
+                        // The cluster may have no majority yet. That can take a while if machines
+                        // start one after the other.
                         () = tokio::time::sleep(PATIENCE) => {
                             let text = "waiting for the cluster".into();
                             if answers.send(Answer::Progress { text, done: 0, total: 0 }).await.is_err() {
@@ -133,15 +274,31 @@ impl Commands {
                     }
                 }
             }
-            Request::Remount { dir, options } => self.mounts.change(&dir, options).await.map(|()| Answer::done("")),
-            Request::Gc { fs, action, dry_run } => {
-                Collector::answer(&self.node, &fs, action, dry_run, answers).await.map(Answer::Task)
-            }
+            Request::Remount { dir, options } => self
+                .mounts
+                .change(&dir, options)
+                .await
+                .map(|()| Answer::done("")),
+            Request::Gc {
+                fs,
+                action,
+                dry_run,
+            } => Collector::answer(&self.node, &fs, action, dry_run, answers)
+                .await
+                .map(Answer::Task),
             Request::Scrub { action } => self.node.scrub(action).await.map(Answer::Task),
-            Request::Fsck { fs, repair: false, .. } => self.node.fsck(&fs, answers).await.map(Answer::Task),
-            Request::Fsck { fs, repair: true, dry_run } => {
+            Request::Fsck {
+                fs, repair: false, ..
+            } => self.node.fsck(&fs, answers).await.map(Answer::Task),
+            Request::Fsck {
+                fs,
+                repair: true,
+                dry_run,
+            } => {
                 let (node, answers) = (self.node.clone(), answers.clone());
-                in_full(async move { node.repair(&fs, dry_run, &answers).await }).await.map(Answer::Task)
+                in_full(async move { node.repair(&fs, dry_run, &answers).await })
+                    .await
+                    .map(Answer::Task)
             }
             Request::Work => Ok(Answer::Work(self.node.work().await)),
             Request::Locks => Ok(Answer::Locks(self.node.all_locks().await)),
@@ -149,10 +306,16 @@ impl Commands {
             Request::AcknowledgeLosses => self.node.acknowledge_losses().await.map(Answer::done),
             Request::Services(order) => Box::pin(self.services.carry_out(order, answers)).await,
             Request::Volumes(order) => Box::pin(self.order_volumes(order, answers)).await,
-            Request::Snapshots(fs, order) => Box::pin(self.node.order_snapshots(&fs, order, answers)).await,
-            Request::Quotas(fs, order) => Box::pin(self.node.order_quotas(&fs, order, answers)).await,
+            Request::Snapshots(fs, order) => {
+                Box::pin(self.node.order_snapshots(&fs, order, answers)).await
+            }
+            Request::Quotas(fs, order) => {
+                Box::pin(self.node.order_quotas(&fs, order, answers)).await
+            }
             Request::Transfer(order) => Box::pin(self.transfer(order, fd, answers)).await,
-            Request::Tenancies(fs, order) => Box::pin(self.node.order_tenancies(&fs, order, answers)).await,
+            Request::Tenancies(fs, order) => {
+                Box::pin(self.node.order_tenancies(&fs, order, answers)).await
+            }
             Request::Broken { follow } => Ok(self.mounts.report_broken(follow, answers).await),
             Request::RenewConsent => self.renew_consent().map(|()| Answer::done("")),
             Request::Sync => self.node.sync().await.map(|()| Answer::done("")),
@@ -175,7 +338,10 @@ impl Commands {
                 if !failures.is_empty() {
                     bail!("pulsard has restarted, but {}", failures.join("; "));
                 }
-                Ok(Answer::done(format!("pulsard has restarted, and is version {}", env!("CARGO_PKG_VERSION"))))
+                Ok(Answer::done(format!(
+                    "pulsard has restarted, and is version {}",
+                    env!("CARGO_PKG_VERSION")
+                )))
             }
             Request::Stop => {
                 self.stop.send_replace(true);
@@ -186,8 +352,11 @@ impl Commands {
 
     /// The report of all layers.
     pub(crate) async fn status(&self) -> Status {
-        let (mut status, services, (volumes, drivers)) =
-            tokio::join!(self.node.status(self.mounts.list()), self.services.overview(), Box::pin(self.volumes_overview()));
+        let (mut status, services, (volumes, drivers)) = tokio::join!(
+            self.node.status(self.mounts.list()),
+            self.services.overview(),
+            Box::pin(self.volumes_overview())
+        );
         services.add_to(&mut status);
         if status.current {
             node::report::volumes::add_to(&mut status, volumes, drivers);
@@ -196,7 +365,13 @@ impl Commands {
     }
 
     async fn mkfs(&self, order: MkfsOrder, spread: Option<String>) -> Outcome<String> {
-        let MkfsOrder { name, copies, size_bytes, spare, reserve } = order;
+        let MkfsOrder {
+            name,
+            copies,
+            size_bytes,
+            spare,
+            reserve,
+        } = order;
         let space = match (spare, reserve) {
             (true, _) => Space::WithSpare,
             (false, true) => Space::Reserved(size_bytes),
@@ -210,7 +385,9 @@ impl Commands {
         if uses == Some(0) || valid.is_zero() {
             bail!("a token must be valid for at least one machine and one second");
         }
-        Ok(Answer::Token { token: (self.join_tokens)(valid, uses).await? })
+        Ok(Answer::Token {
+            token: (self.join_tokens)(valid, uses).await?,
+        })
     }
 
     async fn events(&self, mut since: u64, follow: bool, answers: &Answers) {

@@ -1,6 +1,8 @@
-//! Joins the services to this daemon: the machine that runs them, the administrator's consent, and the guards of their file system.
+//! Joins the services to this daemon: the machine that runs them, the administrator's consent, and
+//! the guards of their file system.
 //!
-//! Invariant: the consent comes from the settings file alone. A request only tells the daemon to read that file again.
+//! Invariant: the consent comes from the settings file alone. A request only tells the daemon to
+//! read that file again.
 
 use crate::commands::Commands;
 use crate::control::Request;
@@ -16,11 +18,29 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// This machine, as the services see it.
-pub(crate) fn machine(node: &Node, mounts: &Arc<Mounts>, settings: &Settings, address: IpAddr, is_unit: bool) -> Arc<Linux> {
-    let logs = std::path::absolute(&settings.state_dir).unwrap_or_else(|_| settings.state_dir.clone());
-    let site = Site { node: settings.name.clone(), address, supervisors: Supervisors::beside(&settings.control), logs, is_unit };
+pub(crate) fn machine(
+    node: &Node,
+    mounts: &Arc<Mounts>,
+    settings: &Settings,
+    address: IpAddr,
+    is_unit: bool,
+) -> Arc<Linux> {
+    let logs =
+        std::path::absolute(&settings.state_dir).unwrap_or_else(|_| settings.state_dir.clone());
+    let site = Site {
+        node: settings.name.clone(),
+        address,
+        supervisors: Supervisors::beside(&settings.control),
+        logs,
+        is_unit,
+    };
     let mounts = Arc::downgrade(mounts);
-    let list = Box::new(move || mounts.upgrade().map(|mounts| mounts.writable()).unwrap_or_default());
+    let list = Box::new(move || {
+        mounts
+            .upgrade()
+            .map(|mounts| mounts.writable())
+            .unwrap_or_default()
+    });
     let machine = Linux::new(site, node.cluster().clone(), list);
     machine.allow(settings.allow.clone());
     Arc::new(machine)
@@ -34,25 +54,45 @@ impl Commands {
         Ok(())
     }
 
-    /// Refuses a request that would let others write the state of the services, or would destroy it. Whoever can write there can
-    /// start programs on all nodes.
+    /// Refuses a request that would let others write the state of the services, or would destroy
+    /// it. Whoever can write there can start programs on all nodes.
     pub(crate) async fn guard_services(&self, request: &Request) -> Outcome<()> {
-        let is_writable =
-            |options: &[String]| !MountOptions::parse(options, true).is_ok_and(|options| options.parsed.is_read_only());
+        let is_writable = |options: &[String]| {
+            !MountOptions::parse(options, true).is_ok_and(|options| options.parsed.is_read_only())
+        };
         let read_only = |fs: &str| match is_reserved(fs) {
-            true => Err(Failure::new(format!("only the daemons write to {fs}; mount it with '-o ro'"))),
+            true => Err(Failure::new(format!(
+                "only the daemons write to {fs}; mount it with '-o ro'"
+            ))),
             false => Ok(()),
         };
-        let reserved =
-            |name| Err(Failure::new(format!("the name {name} belongs to the state of the services; choose another one")));
+        let reserved = |name| {
+            Err(Failure::new(format!(
+                "the name {name} belongs to the state of the services; choose another one"
+            )))
+        };
         match request {
             Request::Mount { fs, options, .. } if is_writable(options) => read_only(fs),
-            Request::Remount { dir, options } if is_writable(options) => {
-                self.mounts.list().iter().filter(|mount| dir.as_path() == &*mount.dir).try_for_each(|mount| read_only(&mount.fs))
+            Request::Remount { dir, options } if is_writable(options) => self
+                .mounts
+                .list()
+                .iter()
+                .filter(|mount| dir.as_path() == &*mount.dir)
+                .try_for_each(|mount| read_only(&mount.fs)),
+            Request::Mkfs(order) | Request::MkfsWithSpread(order, _)
+                if is_reserved(&order.name) =>
+            {
+                reserved(&order.name)
             }
-            Request::Mkfs(order) | Request::MkfsWithSpread(order, _) if is_reserved(&order.name) => reserved(&order.name),
-            Request::FsSet { setting: FsSetting::Name(new), .. } if is_reserved(new) => reserved(new),
-            Request::FsSet { fs, setting: FsSetting::Name(_), .. } => self.services.require_unused(fs, true).await,
+            Request::FsSet {
+                setting: FsSetting::Name(new),
+                ..
+            } if is_reserved(new) => reserved(new),
+            Request::FsSet {
+                fs,
+                setting: FsSetting::Name(_),
+                ..
+            } => self.services.require_unused(fs, true).await,
             Request::FsDelete { fs, .. } => self.services.require_unused(fs, false).await,
             _ => Ok(()),
         }

@@ -1,8 +1,10 @@
 //! Runs event hooks: the programs in `hooks.d` beside the settings, in the order of their names.
 //!
 //! Invariants:
-//! - Programs run one after the other, for each event in turn. A program that hangs is killed after a while.
-//! - A program runs only if no user except root, or the daemon's own, can change it, or any directory or link on its path.
+//! - Programs run one after the other, for each event in turn. A program that hangs is killed after
+//!   a while.
+//! - A program runs only if no user except root, or the daemon's own, can change it, or any
+//!   directory or link on its path.
 //! - Programs get the contents of an event in their environment, never on a command line.
 
 use node::report::events::{Event, EventLog};
@@ -26,8 +28,15 @@ pub(crate) fn directory(settings: &Path) -> PathBuf {
     settings.with_file_name(DIRECTORY)
 }
 
-/// Runs the programs for each event, until the daemon exits. `ended` hears of each event for which a program has run.
-pub(crate) async fn follow(log: &EventLog, directory: &Path, cluster: &str, node: &str, ended: impl Fn(&Event)) {
+/// Runs the programs for each event, until the daemon exits. `ended` hears of each event for which
+/// a program has run.
+pub(crate) async fn follow(
+    log: &EventLog,
+    directory: &Path,
+    cluster: &str,
+    node: &str,
+    ended: impl Fn(&Event),
+) {
     let mut newest = log.newest();
     let mut seen = 0;
     while newest.wait_for(|newest| *newest > seen).await.is_ok() {
@@ -38,10 +47,20 @@ pub(crate) async fn follow(log: &EventLog, directory: &Path, cluster: &str, node
 }
 
 /// Runs the programs for these events.
-pub(crate) async fn tell(news: &[Event], directory: &Path, cluster: &str, node: &str, ended: impl Fn(&Event)) {
+pub(crate) async fn tell(
+    news: &[Event],
+    directory: &Path,
+    cluster: &str,
+    node: &str,
+    ended: impl Fn(&Event),
+) {
     let found = directory.to_path_buf();
-    let Programs { safe, refusals } = tokio::task::spawn_blocking(move || programs(&found)).await.unwrap_or_default();
-    refusals.iter().for_each(|refusal| tracing::warn!("{refusal}"));
+    let Programs { safe, refusals } = tokio::task::spawn_blocking(move || programs(&found))
+        .await
+        .unwrap_or_default();
+    refusals
+        .iter()
+        .for_each(|refusal| tracing::warn!("{refusal}"));
     for event in news.iter().filter(|_| !safe.is_empty()) {
         for program in &safe {
             run(program, event, cluster, node).await;
@@ -64,18 +83,31 @@ pub(crate) fn programs(directory: &Path) -> Programs {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         !name.starts_with('.')
             && !name.ends_with('~')
-            && path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
+            && path
+                .metadata()
+                .is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
     };
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_program).collect();
+    let mut paths: Vec<PathBuf> = entries
+        .map(|entry| entry.path())
+        .filter(is_program)
+        .collect();
     paths.sort();
     // Even with the sticky bit, other users could add a hard link to one of root's programs.
-    let is_shared = directory.metadata().is_ok_and(|directory| directory.mode() & 0o022 != 0);
+    let is_shared = directory
+        .metadata()
+        .is_ok_and(|directory| directory.mode() & 0o022 != 0);
     let mut programs = Programs::default();
     for path in paths {
-        match if is_shared { Err(changeable(directory)) } else { require_safe(&path) } {
+        match if is_shared {
+            Err(changeable(directory))
+        } else {
+            require_safe(&path)
+        } {
             Ok(()) => programs.safe.push(path),
-            Err(why) => programs.refusals.push(show_name(format!("pulsard does not run {}: {why}", path.display()).as_bytes())),
+            Err(why) => programs.refusals.push(show_name(
+                format!("pulsard does not run {}: {why}", path.display()).as_bytes(),
+            )),
         }
     }
     programs
@@ -86,7 +118,9 @@ fn require_safe(path: &Path) -> io::Result<()> {
     let (mut place, mut rest, mut links) = (PathBuf::new(), std::path::absolute(path)?, 0);
     loop {
         let mut steps = rest.components();
-        let Some(step) = steps.next() else { return Ok(()) };
+        let Some(step) = steps.next() else {
+            return Ok(());
+        };
         place.push(step);
         rest = steps.as_path().to_owned();
         let file = place.symlink_metadata()?;
@@ -108,12 +142,18 @@ fn require_safe(path: &Path) -> io::Result<()> {
 }
 
 fn changeable(path: &Path) -> io::Error {
-    io::Error::other(format!("users other than root can change {}; run 'chown root' and 'chmod go-w' on it", path.display()))
+    io::Error::other(format!(
+        "users other than root can change {}; run 'chown root' and 'chmod go-w' on it",
+        path.display()
+    ))
 }
 
 async fn run(program: &Path, event: &Event, cluster: &str, node: &str) {
     // The kind is written as in the JSON of `pulsar events`.
-    let kind = serde_json::to_value(event.kind).ok().and_then(|kind| kind.as_str().map(str::to_owned)).unwrap_or_default();
+    let kind = serde_json::to_value(event.kind)
+        .ok()
+        .and_then(|kind| kind.as_str().map(str::to_owned))
+        .unwrap_or_default();
     let started = Command::new(program)
         .env("PULSAR_CLUSTER", cluster)
         .env("PULSAR_NODE", node)
@@ -122,16 +162,24 @@ async fn run(program: &Path, event: &Event, cluster: &str, node: &str) {
         .env("PULSAR_EPOCH", event.epoch.to_string())
         .env("PULSAR_TIME_MS", event.time_ms.to_string())
         .env("PULSAR_TEXT", &event.text)
-        .env("PULSAR_SERVICE", event.service.as_deref().unwrap_or_default())
+        .env(
+            "PULSAR_SERVICE",
+            event.service.as_deref().unwrap_or_default(),
+        )
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .status();
     let program = program.display();
     match tokio::time::timeout(TIME_MAX, started).await {
         Ok(Ok(status)) if status.success() => {}
-        Ok(Ok(status)) => tracing::warn!("{program} failed for the event {:?}: {status}", event.text),
+        Ok(Ok(status)) => {
+            tracing::warn!("{program} failed for the event {:?}: {status}", event.text)
+        }
         Ok(Err(e)) => tracing::warn!("cannot run {program}: {e}"),
-        Err(_) => tracing::warn!("{program} did not finish within {} s and was killed", TIME_MAX.as_secs()),
+        Err(_) => tracing::warn!(
+            "{program} did not finish within {} s and was killed",
+            TIME_MAX.as_secs()
+        ),
     }
 }
 
@@ -144,7 +192,11 @@ mod tests {
 
     fn write(path: &Path, mode: u32) {
         let out = path.with_file_name("out").display().to_string();
-        std::fs::write(path, format!("#!/bin/sh\necho \"$0 $PULSAR_BAD $PULSAR_KIND $PULSAR_TEXT\" >> {out}\n")).unwrap();
+        std::fs::write(
+            path,
+            format!("#!/bin/sh\necho \"$0 $PULSAR_BAD $PULSAR_KIND $PULSAR_TEXT\" >> {out}\n"),
+        )
+        .unwrap();
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     }
 
@@ -152,8 +204,12 @@ mod tests {
     fn shared_directories_disable_their_programs() {
         let dir = tempfile::tempdir().unwrap();
         let (hooks, bin) = (dir.path().join("hooks.d"), dir.path().join("bin"));
-        let chmod = |path: &Path, mode| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
-        [&hooks, &bin].into_iter().for_each(|dir| std::fs::create_dir(dir).unwrap());
+        let chmod = |path: &Path, mode| {
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap()
+        };
+        [&hooks, &bin]
+            .into_iter()
+            .for_each(|dir| std::fs::create_dir(dir).unwrap());
         write(&bin.join("mail"), 0o755);
         std::os::unix::fs::symlink("../bin/mail", hooks.join("10")).unwrap();
         for (modes, runs) in [
@@ -163,9 +219,16 @@ mod tests {
             ([0o755, 0o1777, 0o755], 0),
             ([0o755, 0o755, 0o775], 0),
         ] {
-            [dir.path(), &hooks, &bin].into_iter().zip(modes).for_each(|(path, mode)| chmod(path, mode));
+            [dir.path(), &hooks, &bin]
+                .into_iter()
+                .zip(modes)
+                .for_each(|(path, mode)| chmod(path, mode));
             let found = programs(&hooks);
-            assert_eq!((found.safe.len(), found.refusals.len()), (runs, 1 - runs), "{modes:?}");
+            assert_eq!(
+                (found.safe.len(), found.refusals.len()),
+                (runs, 1 - runs),
+                "{modes:?}"
+            );
         }
     }
 
@@ -173,22 +236,46 @@ mod tests {
     async fn each_program_gets_each_event() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        for (name, mode) in [("20-b", 0o755), ("10-a", 0o700), ("unsafe", 0o777), ("text", 0o644), (".hidden", 0o755)] {
+        for (name, mode) in [
+            ("20-b", 0o755),
+            ("10-a", 0o700),
+            ("unsafe", 0o777),
+            ("text", 0o644),
+            (".hidden", 0o755),
+        ] {
             write(&dir.path().join(name), mode);
         }
         let log = EventLog::new(Arc::new(|| 5));
         log.add(Kind::NodeDown, true, "$(n1) is; down");
         log.add(Kind::Daemon, false, "2");
         let out = dir.path().join("out");
-        let lines = || std::fs::read_to_string(&out).unwrap_or_default().lines().count();
+        let lines = || {
+            std::fs::read_to_string(&out)
+                .unwrap_or_default()
+                .lines()
+                .count()
+        };
         tokio::select! {
             () = follow(&log, dir.path(), "c", "n1", |_| {}) => {}
             () = async { while lines() < 4 { tokio::time::sleep(Duration::from_millis(5)).await } } => {}
         }
         let place = dir.path().display();
-        let expected =
-            ["10-a 1 node_down $(n1) is; down", "20-b 1 node_down $(n1) is; down", "10-a 0 daemon 2", "20-b 0 daemon 2"];
-        let expected: Vec<String> = expected.iter().map(|line| format!("{place}/{line}")).collect();
-        assert_eq!(std::fs::read_to_string(&out).unwrap().lines().collect::<Vec<_>>(), expected);
+        let expected = [
+            "10-a 1 node_down $(n1) is; down",
+            "20-b 1 node_down $(n1) is; down",
+            "10-a 0 daemon 2",
+            "20-b 0 daemon 2",
+        ];
+        let expected: Vec<String> = expected
+            .iter()
+            .map(|line| format!("{place}/{line}"))
+            .collect();
+        assert_eq!(
+            std::fs::read_to_string(&out)
+                .unwrap()
+                .lines()
+                .collect::<Vec<_>>(),
+            expected
+        );
     }
 }

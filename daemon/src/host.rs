@@ -11,7 +11,9 @@ use std::sync::OnceLock;
 /// Nanoseconds since 1970. The clock may jump, so only events and file timestamps use it.
 #[allow(clippy::disallowed_methods, reason = "the daemon's wall clock")]
 pub fn wall_ns() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    let since = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -35,7 +37,9 @@ impl Host for Machine {
 
     fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {
         let path = self.state_dir.join(file);
-        Box::pin(async { tokio::task::spawn_blocking(move || write_atomically(&path, &bytes, 0o600)).await? })
+        Box::pin(async {
+            tokio::task::spawn_blocking(move || write_atomically(&path, &bytes, 0o600)).await?
+        })
     }
 
     fn compute(&self, job: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
@@ -50,12 +54,22 @@ impl Host for Machine {
     fn boot(&self) -> u64 {
         static BOOT: OnceLock<u64> = OnceLock::new();
         let hash = || blake3::hash(linux::boot_id().as_bytes());
-        *BOOT.get_or_init(|| hash().as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes))
+        *BOOT.get_or_init(|| {
+            hash()
+                .as_bytes()
+                .first_chunk()
+                .copied()
+                .map_or(0, u64::from_le_bytes)
+        })
     }
 
     fn start_of(&self, pid: u32) -> BoxFuture<'static, Option<u64>> {
         // A first thread that has exited looks like a zombie while the others run.
-        let read = move || Stat::of(pid).filter(|stat| stat.state != 'Z' || stat.threads > 1).map(|stat| stat.started);
+        let read = move || {
+            Stat::of(pid)
+                .filter(|stat| stat.state != 'Z' || stat.threads > 1)
+                .map(|stat| stat.started)
+        };
         Box::pin(async move { tokio::task::spawn_blocking(read).await.ok()? })
     }
 

@@ -1,8 +1,10 @@
-//! `daemon`: `pulsard`, the shell of a [`node::Node`]. It has the sockets, files, processes and FUSE mounts.
+//! `daemon`: `pulsard`, the shell of a [`node::Node`]. It has the sockets, files, processes and
+//! FUSE mounts.
 //!
 //! - `life` starts and stops the parts in their order.
 //! - [`control`] carries the commands of this machine to the daemon, and `commands` handles them.
-//! - [`disks`] opens the devices, and [`mounts`] serves the mounts and lets them outlive the daemon.
+//! - [`disks`] opens the devices, and [`mounts`] serves the mounts and lets them outlive the
+//!   daemon.
 //! - `monitor` serves the status page and the metrics.
 //! - [`volumes`] keeps the driver for Docker and Kubernetes running.
 //! - `units` restarts the systemd units whose programs a loss has blocked.

@@ -31,7 +31,8 @@ const POLL: Duration = Duration::from_millis(250);
 const EXIT_PANIC: i32 = 101;
 /// The same score as in the systemd unit.
 const OOM_SCORE: &str = "-900";
-/// How long others must wait before they kill a daemon that stops. The systemd unit has the same time.
+/// How long others must wait before they kill a daemon that stops. The systemd unit has the same
+/// time.
 pub const STOP_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// A daemon whose parts have all started.
@@ -42,7 +43,8 @@ struct Daemon {
     settings: Settings,
     /// Whether a command has asked for a stop.
     stopped: watch::Receiver<bool>,
-    /// The task that restores the mounts, replaces their descriptor keepers, and restarts blocked units.
+    /// The task that restores the mounts, replaces their descriptor keepers, and restarts blocked
+    /// units.
     restore: AbortHandle,
 }
 
@@ -50,7 +52,8 @@ struct Daemon {
 enum Cause {
     /// A signal or a command has asked for it.
     Asked,
-    /// The restart that systemd has asked for at this time has failed. The time limit of the stop counts from then.
+    /// The restart that systemd has asked for at this time has failed. The time limit of the stop
+    /// counts from then.
     FailedRestart(cluster::Instant),
     /// The node belongs to its cluster no more.
     Left,
@@ -75,11 +78,17 @@ impl Signals {
     }
 }
 
-/// Runs the daemon until a signal or a command stops it. `before_threads` can move it into a namespace.
+/// Runs the daemon until a signal or a command stops it. `before_threads` can move it into a
+/// namespace.
 ///
 /// # Errors
 /// If it cannot start, or the cluster's state on this machine can no longer be written.
-pub fn run(config: &Path, detached: bool, commit: &'static str, before_threads: impl FnOnce() -> Outcome<()>) -> Outcome<()> {
+pub fn run(
+    config: &Path,
+    detached: bool,
+    commit: &'static str,
+    before_threads: impl FnOnce() -> Outcome<()>,
+) -> Outcome<()> {
     descriptors::close_strays();
     let inherited = restart::inherit();
     prepare_for_pressure();
@@ -88,8 +97,9 @@ pub fn run(config: &Path, detached: bool, commit: &'static str, before_threads: 
         let _ = nix::unistd::setsid();
     }
     before_threads()?;
-    // After a broken invariant, the daemon must not continue with half-changed state. It exits, and the other nodes continue.
-    // An abort could hang, because a core dump waits for threads that wait for this process's own mounts.
+    // After a broken invariant, the daemon must not continue with half-changed state. It exits, and
+    // the other nodes continue. An abort could hang, because a core dump waits for threads that
+    // wait for this process's own mounts.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if consensus::shell::integrity::is_checking() {
@@ -100,10 +110,17 @@ pub fn run(config: &Path, detached: bool, commit: &'static str, before_threads: 
     }));
     let settings = Settings::load(config)?;
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    // The logger drops a line if its file system is full. Reporting that to the same file would panic.
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false);
+    // The logger drops a line if its file system is full. Reporting that to the same file would
+    // panic.
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(false);
     log.log_internal_errors(false).init();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("pulsard").build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("pulsard")
+        .build();
     let runtime = runtime.context(|| "cannot start".into())?;
     if is_started_by_systemd() {
         watchdog::start(runtime.handle()).context(|| "cannot start".into())?;
@@ -114,15 +131,20 @@ pub fn run(config: &Path, detached: bool, commit: &'static str, before_threads: 
     ended
 }
 
-/// Keeps the daemon running when memory is short. The kernel then writes back what programs wrote through the daemon, to free
-/// memory. Must be called before any thread starts.
+/// Keeps the daemon running when memory is short. The kernel then writes back what programs wrote
+/// through the daemon, to free memory. Must be called before any thread starts.
 fn prepare_for_pressure() {
-    // With this, the daemon's own allocations do not wait for such a write-back (prctl(2), PR_SET_IO_FLUSHER).
+    // With this, the daemon's own allocations do not wait for such a write-back (prctl(2),
+    // PR_SET_IO_FLUSHER).
     if let Err(e) = rustix::process::configure_io_flusher_behavior(true) {
         // `eprintln!` would panic if the log's file system were full.
-        let _ = writeln!(std::io::stderr(), "pulsard: cannot set PR_SET_IO_FLUSHER ({e}); pulsard may hang when memory is short");
+        let _ = writeln!(
+            std::io::stderr(),
+            "pulsard: cannot set PR_SET_IO_FLUSHER ({e}); pulsard may hang when memory is short"
+        );
     }
-    // If the kernel killed the daemon, all programs would lose their mounts. A score that was set on purpose stays.
+    // If the kernel killed the daemon, all programs would lose their mounts. A score that was set
+    // on purpose stays.
     let score = "/proc/self/oom_score_adj";
     if std::fs::read_to_string(score).is_ok_and(|now| now.trim() == "0") {
         let _ = std::fs::write(score, OOM_SCORE);
@@ -132,7 +154,12 @@ fn prepare_for_pressure() {
 /// Returns when this node has left its cluster, which then needs neither its disks nor its vote.
 async fn has_left(node: &Node, cluster: &ClusterNode) {
     node.has_left().await;
-    let votes = |quorums: &[Quorum]| quorums.is_empty() || quorums.iter().any(|quorum| quorum.nodes.contains(&cluster.local()));
+    let votes = |quorums: &[Quorum]| {
+        quorums.is_empty()
+            || quorums
+                .iter()
+                .any(|quorum| quorum.nodes.contains(&cluster.local()))
+    };
     while votes(&cluster.quorums()) {
         tokio::time::sleep(POLL).await;
     }
@@ -150,7 +177,10 @@ async fn live(
     inherited: std::io::Result<restart::Inherited>,
 ) -> Outcome<()> {
     let mut signals = Signals::catch()?;
-    let Some(daemon) = start::start(config, settings, commit, inherited, &mut signals).await? else { return Ok(()) };
+    let Some(daemon) = start::start(config, settings, commit, inherited, &mut signals).await?
+    else {
+        return Ok(());
+    };
     // Commands that have begun continue during the stop.
     let mut serving = std::pin::pin!(daemon.server.run(daemon.commands.clone()));
     let cause = daemon.run(&mut signals, &mut serving).await;

@@ -1,4 +1,5 @@
-//! Identifies processes by pid *and* start time, so that no signal ever goes to another process that got the same pid.
+//! Identifies processes by pid *and* start time, so that no signal ever goes to another process
+//! that got the same pid.
 
 use crate::settings::{Settings, write_atomically};
 use linux::procfs::Stat;
@@ -22,17 +23,24 @@ fn look(pid: i32) -> Option<(char, u64)> {
     Stat::of(pid.cast_unsigned()).map(|stat| (state_of(&stat), stat.started))
 }
 
-/// The kernel shows the state of the first thread. While other threads are still exiting, the process keeps its files and its locks
-/// on them.
+/// The kernel shows the state of the first thread. While other threads are still exiting, the
+/// process keeps its files and its locks on them.
 fn state_of(stat: &Stat) -> char {
-    if stat.state == 'Z' && stat.threads > 1 { 'R' } else { stat.state }
+    if stat.state == 'Z' && stat.threads > 1 {
+        'R'
+    } else {
+        stat.state
+    }
 }
 
 impl Process {
     /// This process.
     pub fn this() -> Process {
         let pid = std::process::id().cast_signed();
-        Process { pid, started: look(pid).map_or(0, |(_, s)| s) }
+        Process {
+            pid,
+            started: look(pid).map_or(0, |(_, s)| s),
+        }
     }
 
     /// The process that has this ID now.
@@ -44,28 +52,40 @@ impl Process {
     pub fn read(path: &Path) -> Option<Process> {
         let text = std::fs::read_to_string(path).ok()?;
         let (pid, started) = text.trim().split_once(' ')?;
-        Some(Process { pid: pid.parse().ok()?, started: started.parse().ok()? })
+        Some(Process {
+            pid: pid.parse().ok()?,
+            started: started.parse().ok()?,
+        })
     }
 
     /// The first live process that one of the files names.
     pub fn named_by(files: &[PathBuf]) -> Option<Process> {
-        files.iter().filter_map(|file| Process::read(file)).find(|process| process.alive())
+        files
+            .iter()
+            .filter_map(|file| Process::read(file))
+            .find(|process| process.alive())
     }
 
     /// Writes `pid start-time` to a file.
     pub fn write(self, path: &Path) -> std::io::Result<()> {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        write_atomically(path, format!("{} {}\n", self.pid, self.started).as_bytes(), 0o600)
+        write_atomically(
+            path,
+            format!("{} {}\n", self.pid, self.started).as_bytes(),
+            0o600,
+        )
     }
 
     /// Whether the process is alive. A zombie is not.
     pub fn alive(self) -> bool {
-        look(self.pid).is_some_and(|(state, started)| started == self.started && state != 'Z' && state != 'X')
+        look(self.pid)
+            .is_some_and(|(state, started)| started == self.started && state != 'Z' && state != 'X')
     }
 
     /// Whether it is stopped by a signal.
     pub fn paused(self) -> bool {
-        look(self.pid).is_some_and(|(state, started)| started == self.started && matches!(state, 'T' | 't'))
+        look(self.pid)
+            .is_some_and(|(state, started)| started == self.started && matches!(state, 'T' | 't'))
     }
 
     /// Sends a signal, if the process is alive.
@@ -75,7 +95,11 @@ impl Process {
         }
         match kill(Pid::from_raw(self.pid), signal) {
             Ok(()) | Err(nix::errno::Errno::ESRCH) => Ok(()),
-            Err(e) => Err(Failure::new(format!("cannot send {signal} to process {}: {}", self.pid, e.desc()))),
+            Err(e) => Err(Failure::new(format!(
+                "cannot send {signal} to process {}: {}",
+                self.pid,
+                e.desc()
+            ))),
         }
     }
 
@@ -97,7 +121,10 @@ impl Process {
 
 /// A daemon's PID files. The daemon uses the second one if the state directory is full.
 pub fn pid_files(settings: &Settings) -> [PathBuf; 2] {
-    [settings.state_dir.join("pulsard.pid"), settings.control.with_extension("pid")]
+    [
+        settings.state_dir.join("pulsard.pid"),
+        settings.control.with_extension("pid"),
+    ]
 }
 
 /// The log of a daemon that `pulsar start` has started.
@@ -119,7 +146,10 @@ mod tests {
     fn foreign_processes_are_left_alone() {
         let this = Process::this();
         assert!(this.alive() && !this.paused());
-        let stranger = Process { started: this.started + 1, ..this };
+        let stranger = Process {
+            started: this.started + 1,
+            ..this
+        };
         assert!(!stranger.alive());
         stranger.signal(Signal::SIGKILL).unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -135,15 +165,23 @@ mod tests {
 
     #[test]
     fn a_process_ends_with_its_last_thread() {
-        let line = |threads: u32| format!("7 (a) Z) Z 1 7 7 0 -1 4 0 0 0 0 1 2 0 0 20 0 {threads} 0 4242 0 0");
-        assert_eq!([3, 1].map(|threads| state_of(&Stat::parse(line(threads).as_bytes()).unwrap())), ['R', 'Z']);
+        let line = |threads: u32| {
+            format!("7 (a) Z) Z 1 7 7 0 -1 4 0 0 0 0 1 2 0 0 20 0 {threads} 0 4242 0 0")
+        };
+        assert_eq!(
+            [3, 1].map(|threads| state_of(&Stat::parse(line(threads).as_bytes()).unwrap())),
+            ['R', 'Z']
+        );
     }
 
     #[test]
     fn a_killed_child_counts_as_gone() {
         let mut child = Command::new("sleep").arg("100").spawn().unwrap();
         let pid = child.id().cast_signed();
-        let process = Process { pid, started: look(pid).unwrap().1 };
+        let process = Process {
+            pid,
+            started: look(pid).unwrap().1,
+        };
         process.signal(Signal::SIGSTOP).unwrap();
         while !process.paused() {
             std::thread::sleep(Duration::from_millis(1));

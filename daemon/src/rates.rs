@@ -1,4 +1,5 @@
-//! Rates and latencies from two readings of a node's counters, for `pulsar top` and the status page.
+//! Rates and latencies from two readings of a node's counters, for `pulsar top` and the status
+//! page.
 
 use cluster::shell::meter::Reading;
 use node::report::answer::Work;
@@ -59,7 +60,10 @@ impl Report {
         let earlier = if restarted { &none } else { earlier };
         let seconds = (now.uptime_ms - earlier.uptime_ms).max(1) as f64 / 1000.0;
         let row = |now: &Reading| {
-            let same = earlier.meters.iter().find(|m| (&m.layer, &m.name) == (&now.layer, &now.name));
+            let same = earlier
+                .meters
+                .iter()
+                .find(|m| (&m.layer, &m.name) == (&now.layer, &now.name));
             let grown = now.since(same.unwrap_or(&Reading::default()));
             // A call that hangs adds time, but no count.
             (grown.count() > 0 || grown.nanos > 0).then(|| Row {
@@ -73,12 +77,23 @@ impl Report {
             })
         };
         // The counts of a node that has answered only once say nothing about this interval.
-        let waits = now.waits.iter().filter(|_| now.asked == earlier.asked).filter_map(|now| {
-            let same = earlier.waits.iter().find(|w| (&w.node, &w.held_by) == (&now.node, &now.held_by));
-            let grown = now.times.saturating_sub(same.map_or(0, |w| w.times));
-            let per_s = grown as f64 / seconds;
-            (grown > 0).then(|| Waited { node: now.node.clone(), held_by: now.held_by.clone(), per_s })
-        });
+        let waits = now
+            .waits
+            .iter()
+            .filter(|_| now.asked == earlier.asked)
+            .filter_map(|now| {
+                let same = earlier
+                    .waits
+                    .iter()
+                    .find(|w| (&w.node, &w.held_by) == (&now.node, &now.held_by));
+                let grown = now.times.saturating_sub(same.map_or(0, |w| w.times));
+                let per_s = grown as f64 / seconds;
+                (grown > 0).then(|| Waited {
+                    node: now.node.clone(),
+                    held_by: now.held_by.clone(),
+                    per_s,
+                })
+            });
         Report {
             schema_version: SCHEMA_VERSION,
             node: now.node.clone(),

@@ -1,5 +1,6 @@
-//! The configuration file of a node, `/etc/pulsar/pulsar.toml`. It holds the settings of this machine alone. What the cluster
-//! shares (members, disks in use, mirrors, file systems) is in the replicated configuration, never here.
+//! The configuration file of a node, `/etc/pulsar/pulsar.toml`. It holds the settings of this
+//! machine alone. What the cluster shares (members, disks in use, mirrors, file systems) is in the
+//! replicated configuration, never here.
 
 mod allow;
 mod disks;
@@ -35,13 +36,15 @@ pub enum Timings {
     /// For real machines and networks: a silent machine is noticed in about 3 s.
     #[default]
     Normal,
-    /// For tests and local clusters: noticed in about 1 s. A machine under load may be declared dead by mistake.
+    /// For tests and local clusters: noticed in about 1 s. A machine under load may be declared
+    /// dead by mistake.
     Quick,
     /// For networks with long delays: noticed in about 10 s.
     Patient,
 }
 
-/// Without the setting `http`, the status page takes the first free one of these ports on 127.0.0.1.
+/// Without the setting `http`, the status page takes the first free one of these ports on
+/// 127.0.0.1.
 pub const HTTP_PORTS: Range<u16> = 9744..9844;
 
 /// Where the daemon serves the status page and the metrics.
@@ -63,7 +66,8 @@ impl TryFrom<String> for Http {
             return Ok(Http::Off);
         }
         // Every command reads the settings, so only the daemon resolves the name.
-        crate::address::check(&text, HTTP_PORTS.start).map_err(|why| format!(r#"{why}; "off" serves no page"#))?;
+        crate::address::check(&text, HTTP_PORTS.start)
+            .map_err(|why| format!(r#"{why}; "off" serves no page"#))?;
         Ok(Http::At(text))
     }
 }
@@ -82,7 +86,8 @@ pub struct DiskSetting {
 pub struct Settings {
     /// The node's name, unique in the cluster.
     pub name: String,
-    /// The host name or address, with an optional port (UDP and TCP), where the other nodes reach this one.
+    /// The host name or address, with an optional port (UDP and TCP), where the other nodes reach
+    /// this one.
     pub listen: String,
     /// Keys, certificate and the replicated configuration.
     #[serde(default = "default_state_dir")]
@@ -93,19 +98,32 @@ pub struct Settings {
     /// Memory for the block cache, in MiB.
     #[serde(default = "number::<CACHE_MIB>")]
     pub cache_mib: u32,
-    /// Seconds that a disk may take for a call. After that, the cluster continues without the disk until it answers.
-    #[serde(default = "number::<DISK_TIMEOUT_S>", skip_serializing_if = "is::<DISK_TIMEOUT_S>")]
+    /// Seconds that a disk may take for a call. After that, the cluster continues without the disk
+    /// until it answers.
+    #[serde(
+        default = "number::<DISK_TIMEOUT_S>",
+        skip_serializing_if = "is::<DISK_TIMEOUT_S>"
+    )]
     pub disk_timeout_s: u32,
     /// Days between automatic scrubs of this node's disks; 0 for none.
-    #[serde(default = "number::<SCRUB_DAYS>", skip_serializing_if = "is::<SCRUB_DAYS>")]
+    #[serde(
+        default = "number::<SCRUB_DAYS>",
+        skip_serializing_if = "is::<SCRUB_DAYS>"
+    )]
     pub scrub_days: u32,
-    /// Seconds from the last death or start of a node until the collector starts by itself; 0 for never.
-    #[serde(default = "number::<GC_AFTER_S>", skip_serializing_if = "is::<GC_AFTER_S>")]
+    /// Seconds from the last death or start of a node until the collector starts by itself; 0 for
+    /// never.
+    #[serde(
+        default = "number::<GC_AFTER_S>",
+        skip_serializing_if = "is::<GC_AFTER_S>"
+    )]
     pub gc_after_s: u32,
-    /// Seconds that programs wait for the next daemon after a crash; 0 for none. They then lose their open files.
+    /// Seconds that programs wait for the next daemon after a crash; 0 for none. They then lose
+    /// their open files.
     #[serde(default = "number::<HOLD_S>", skip_serializing_if = "is::<HOLD_S>")]
     pub hold_s: u32,
-    /// The number of file locks that each user may hold through one mount; `None` for [`LOCKS_PER_USER`].
+    /// The number of file locks that each user may hold through one mount; `None` for
+    /// [`LOCKS_PER_USER`].
     pub locks_per_user: Option<std::num::NonZeroU32>,
     /// The address of the status page and the metrics; `None` for [`HTTP_PORTS`].
     pub http: Option<Http>,
@@ -119,8 +137,8 @@ pub struct Settings {
     pub docker_socket: Option<PathBuf>,
     /// The kubelet's directory; `None` for that of a known distribution.
     pub kubelet_dir: Option<PathBuf>,
-    /// Accepted from files of older versions, without effect. The timing belongs to the cluster, and is fixed when the cluster
-    /// is created.
+    /// Accepted from files of older versions, without effect. The timing belongs to the cluster,
+    /// and is fixed when the cluster is created.
     #[serde(default, skip_serializing)]
     pub timings: Option<Timings>,
     /// Disks of this node.
@@ -149,7 +167,8 @@ fn is<const N: u32>(value: &u32) -> bool {
 pub const LOCKS_PER_USER: u32 = 65_536;
 /// The default of `hold_s`.
 pub const HOLD_S: u32 = 60;
-/// The default of `gc_after_s`. A restart of all nodes, one after the other, then causes only one sweep.
+/// The default of `gc_after_s`. A restart of all nodes, one after the other, then causes only one
+/// sweep.
 pub const GC_AFTER_S: u32 = 600;
 
 /// The default of `scrub_days`.
@@ -164,11 +183,16 @@ pub const CACHE_MIB: u32 = 512;
 impl Settings {
     /// The memory of each file system's block cache, in bytes.
     pub(crate) fn cache_bytes(&self) -> usize {
-        usize::try_from(self.cache_mib).unwrap_or(usize::MAX).saturating_mul(1 << 20)
+        usize::try_from(self.cache_mib)
+            .unwrap_or(usize::MAX)
+            .saturating_mul(1 << 20)
     }
 
     pub(crate) fn mirror_options(&self) -> mirror::MirrorOptions {
-        mirror::MirrorOptions { silence_max: self.disk_timeout(), ..node::tags_beside(self.cache_bytes()) }
+        mirror::MirrorOptions {
+            silence_max: self.disk_timeout(),
+            ..node::tags_beside(self.cache_bytes())
+        }
     }
 
     /// How long a disk may take for a call.
@@ -178,17 +202,25 @@ impl Settings {
 
     /// Describes the settings that the daemon accepts, but that do not do what they seem to.
     pub fn warnings(&self) -> Vec<String> {
-        let timings =
-            "the setting 'timings' has no effect, because 'pulsar init --timings' fixes them for the cluster; delete it";
-        let timeout =
-            "disk_timeout_s = 0 means 1 s, not that the limit is off; write the seconds that a disk may take, such as 30";
-        let found = [(self.timings.is_some(), timings), (self.disk_timeout_s == 0, timeout)];
-        found.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.into()).collect()
+        let timings = "the setting 'timings' has no effect, because 'pulsar init --timings' fixes \
+                       them for the cluster; delete it";
+        let timeout = "disk_timeout_s = 0 means 1 s, not that the limit is off; write the seconds \
+                       that a disk may take, such as 30";
+        let found = [
+            (self.timings.is_some(), timings),
+            (self.disk_timeout_s == 0, timeout),
+        ];
+        found
+            .into_iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, text)| text.into())
+            .collect()
     }
 
     /// Resolves `listen`.
     pub fn address(&self) -> Outcome<std::net::SocketAddr> {
-        crate::address::resolve(&self.listen, PORT).context(|| format!("listen = {:?}", self.listen))
+        crate::address::resolve(&self.listen, PORT)
+            .context(|| format!("listen = {:?}", self.listen))
     }
 
     /// Reads a configuration file.
@@ -198,8 +230,15 @@ impl Settings {
     pub fn load(path: &Path) -> Outcome<Settings> {
         let text = std::fs::read_to_string(path).map_err(|e| {
             let is_absent = e.kind() == std::io::ErrorKind::NotFound;
-            let hint = if is_absent { "; create it with 'pulsar init' (first node) or 'pulsar join TOKEN'" } else { "" };
-            Failure::new(format!("cannot read the configuration file {}: {e}{hint}", path.display()))
+            let hint = if is_absent {
+                "; create it with 'pulsar init' (first node) or 'pulsar join TOKEN'"
+            } else {
+                ""
+            };
+            Failure::new(format!(
+                "cannot read the configuration file {}: {e}{hint}",
+                path.display()
+            ))
         })?;
         toml::from_str(&text)
             .map_err(|e| in_plain_words(&e, &text))
@@ -213,22 +252,42 @@ impl Settings {
             std::fs::create_dir_all(dir).context(what)?;
         }
         let body = toml::to_string_pretty(self).context(what)?;
-        let text = format!("# Pulsar: settings of this node. Read by pulsard when it starts.\n\n{body}");
+        let text =
+            format!("# Pulsar: settings of this node. Read by pulsard when it starts.\n\n{body}");
         // The file holds no secret, and ordinary users find the socket through it.
         write_atomically(path, text.as_bytes(), 0o644).context(what)
     }
 }
 
-/// Replaces the names of Rust's types in an error with what the user must write, and offers no setting without effect.
+/// Replaces the names of Rust's types in an error with what the user must write, and offers no
+/// setting without effect.
 fn in_plain_words(error: &toml::de::Error, text: &str) -> String {
     let before = error.span().and_then(|span| text.get(..span.start));
-    let line = before.and_then(|before| text.lines().nth(before.matches('\n').count())).unwrap_or_default();
-    format!("{}{}", error.to_string().trim_end(), services::language::pasting_advice(line))
-        .replace("`timings`, ", "")
-        .replace("expected u32", "expected a whole number such as 1024, without quotes or unit")
-        .replace("invalid type: map, expected a sequence", "write this heading with double brackets, such as [[disk]]")
-        .replace("expected a sequence", r#"expected a list of names in brackets, such as ["a", "b"]"#)
-        .replace("expected `path`", "a section [[disk]] takes only `path`; put other settings above the first [[disk]]")
+    let line = before
+        .and_then(|before| text.lines().nth(before.matches('\n').count()))
+        .unwrap_or_default();
+    format!(
+        "{}{}",
+        error.to_string().trim_end(),
+        services::language::pasting_advice(line)
+    )
+    .replace("`timings`, ", "")
+    .replace(
+        "expected u32",
+        "expected a whole number such as 1024, without quotes or unit",
+    )
+    .replace(
+        "invalid type: map, expected a sequence",
+        "write this heading with double brackets, such as [[disk]]",
+    )
+    .replace(
+        "expected a sequence",
+        r#"expected a list of names in brackets, such as ["a", "b"]"#,
+    )
+    .replace(
+        "expected `path`",
+        "a section [[disk]] takes only `path`; put other settings above the first [[disk]]",
+    )
 }
 
 /// Replaces a file's contents atomically. After a crash the file has the old or the new ones.
@@ -236,7 +295,12 @@ pub fn write_atomically(path: &Path, contents: &[u8], mode: u32) -> std::io::Res
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
     let new = path.with_file_name(name);
-    let mut file = std::fs::OpenOptions::new().create(true).truncate(true).write(true).mode(mode).open(&new)?;
+    let mut file = std::fs::OpenOptions::new()
+        .create(true)
+        .truncate(true)
+        .write(true)
+        .mode(mode)
+        .open(&new)?;
     file.write_all(contents)?;
     file.sync_all()?;
     std::fs::rename(&new, path)?;
@@ -271,7 +335,9 @@ mod tests {
             docker_socket: Some("/run/plugin.sock".into()),
             kubelet_dir: None,
             timings: None,
-            disks: vec![DiskSetting { path: "/dev/sdb".into() }],
+            disks: vec![DiskSetting {
+                path: "/dev/sdb".into(),
+            }],
         };
         settings.save(&path).unwrap();
         assert_eq!(Settings::load(&path).unwrap(), settings);
@@ -279,20 +345,38 @@ mod tests {
 
     #[test]
     fn misleading_settings_get_a_warning() {
-        let warnings = |line: &str| toml::from_str::<Settings>(&format!("name = 'a'\nlisten = 'a'\n{line}")).unwrap().warnings();
+        let warnings = |line: &str| {
+            toml::from_str::<Settings>(&format!("name = 'a'\nlisten = 'a'\n{line}"))
+                .unwrap()
+                .warnings()
+        };
         assert!(warnings("disk_timeout_s = 1").is_empty());
-        assert!(warnings("disk_timeout_s = 0").concat().contains("means 1 s"));
-        assert!(warnings("timings = 'patient'").concat().contains("no effect"));
+        assert!(
+            warnings("disk_timeout_s = 0")
+                .concat()
+                .contains("means 1 s")
+        );
+        assert!(
+            warnings("timings = 'patient'")
+                .concat()
+                .contains("no effect")
+        );
     }
 
     #[test]
     fn http_takes_host_names() {
-        let load = |http: &str| toml::from_str::<Settings>(&format!("name = 'a'\nlisten = 'a'\nhttp = '{http}'"));
+        let load = |http: &str| {
+            toml::from_str::<Settings>(&format!("name = 'a'\nlisten = 'a'\nhttp = '{http}'"))
+        };
         for text in ["localhost:9744", "myhost", "0.0.0.0:80", "::1"] {
             assert_eq!(load(text).unwrap().http, Some(Http::At(text.into())));
         }
         assert_eq!(load("off").unwrap().http, Some(Http::Off));
-        assert!(["9744", "http://a", "a:70000"].into_iter().all(|text| load(text).is_err()));
+        assert!(
+            ["9744", "http://a", "a:70000"]
+                .into_iter()
+                .all(|text| load(text).is_err())
+        );
     }
 
     #[test]
@@ -300,7 +384,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("p.toml");
         std::fs::write(&path, "name = \"a\"\nlisten = \"x:1\"\ncash_mib = 3\n").unwrap();
-        assert!(Settings::load(&path).is_err_and(|e| e.message.contains("cash_mib") && !e.message.contains("timings")));
+        assert!(
+            Settings::load(&path)
+                .is_err_and(|e| e.message.contains("cash_mib") && !e.message.contains("timings"))
+        );
         std::fs::write(&path, "name = \"a\"\nlisten =\u{a0}\"x:1\"\n").unwrap();
         assert!(Settings::load(&path).is_err_and(|e| e.message.contains("no-break space")));
         for (line, advice) in [
@@ -311,8 +398,16 @@ mod tests {
             ("restart_units = ['a.scope']", "only services"),
         ] {
             std::fs::write(&path, line).unwrap();
-            assert!(Settings::load(&path).unwrap_err().message.contains(advice), "{line}");
+            assert!(
+                Settings::load(&path).unwrap_err().message.contains(advice),
+                "{line}"
+            );
         }
-        assert!(Settings::load(&dir.path().join("none")).unwrap_err().message.contains("pulsar init"));
+        assert!(
+            Settings::load(&dir.path().join("none"))
+                .unwrap_err()
+                .message
+                .contains("pulsar init")
+        );
     }
 }

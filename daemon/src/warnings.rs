@@ -1,4 +1,5 @@
-//! Finds mistakes in a node's setup that do not stop its daemon. The daemon reports them as events when it starts.
+//! Finds mistakes in a node's setup that do not stop its daemon. The daemon reports them as events
+//! when it starts.
 
 use crate::hooks;
 use crate::settings::Settings;
@@ -10,41 +11,72 @@ use std::path::Path;
 /// Describes each mistake, with its remedy.
 pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
     let mut found = settings.warnings();
-    if let Some(node) = state::identity(&settings.state_dir).ok().filter(|node| node.name != settings.name) {
+    if let Some(node) = state::identity(&settings.state_dir)
+        .ok()
+        .filter(|node| node.name != settings.name)
+    {
         found.push(format!(
-            "name = {:?} has no effect, and this node remains {}; to rename a node, remove it and let it join again",
+            "name = {:?} has no effect, and this node remains {}; to rename a node, remove it and \
+             let it join again",
             settings.name, node.name
         ));
     }
-    found.extend(crate::units::obstacle().filter(|_| !settings.restart_units.is_empty()).map(|why| {
-        format!("restart_units has no effect, because {why}; restart barred programs yourself, and delete the setting")
-    }));
+    found.extend(
+        crate::units::obstacle()
+            .filter(|_| !settings.restart_units.is_empty())
+            .map(|why| {
+                format!(
+                    "restart_units has no effect, because {why}; restart barred programs \
+                     yourself, and delete the setting"
+                )
+            }),
+    );
     let memory = nix::sys::sysinfo::sysinfo().map_or(u64::MAX, |machine| machine.ram_total());
     if u64::from(settings.cache_mib) << 20 > memory {
         let (cache, memory) = (settings.cache_mib, human(memory));
-        found.push(format!("cache_mib = {cache} exceeds this machine's memory of {memory}; lower it in {}", config.display()));
+        found.push(format!(
+            "cache_mib = {cache} exceeds this machine's memory of {memory}; lower it in {}",
+            config.display()
+        ));
     }
     let damaged = settings.state_dir.join(state::DAMAGED_STORE);
     if damaged.exists() {
         found.push(format!(
-            "this node has replaced its damaged raft.redb; check its disk and memory, then delete {}",
+            "this node has replaced its damaged raft.redb; check its disk and memory, then delete \
+             {}",
             damaged.display()
         ));
     }
     let key = settings.state_dir.join("identity");
-    let disks = settings.disks.iter().map(|disk| (disk.path.as_path(), 0o006, "o-rw"));
-    let own = [(config, 0o022, "go-w"), (&settings.state_dir, 0o022, "go-w"), (&key, 0o066, "go-rw")];
+    let disks = settings
+        .disks
+        .iter()
+        .map(|disk| (disk.path.as_path(), 0o006, "o-rw"));
+    let own = [
+        (config, 0o022, "go-w"),
+        (&settings.state_dir, 0o022, "go-w"),
+        (&key, 0o066, "go-rw"),
+    ];
     for (path, forbidden, change) in own.into_iter().chain(disks) {
         let Ok(file) = path.metadata() else { continue };
         if file.uid() != 0 && file.uid() != nix::unistd::geteuid().as_raw() {
-            found.push(format!("user {} owns {}; run 'chown root' on it", file.uid(), path.display()));
+            found.push(format!(
+                "user {} owns {}; run 'chown root' on it",
+                file.uid(),
+                path.display()
+            ));
         }
         if file.mode() & forbidden != 0 {
-            found.push(format!("other users have access to {}; run 'chmod {change}' on it", path.display()));
+            found.push(format!(
+                "other users have access to {}; run 'chmod {change}' on it",
+                path.display()
+            ));
         }
     }
     if !settings.allow.is_empty() && crate::volumes::Driver::of(settings).owns_machine {
-        found.extend(automounts(&String::from_utf8_lossy(&std::fs::read("/etc/fstab").unwrap_or_default())));
+        found.extend(automounts(&String::from_utf8_lossy(
+            &std::fs::read("/etc/fstab").unwrap_or_default(),
+        )));
     }
     found.extend(hooks::programs(&hooks::directory(config)).refusals);
     found
@@ -53,11 +85,15 @@ pub fn find(config: &Path, settings: &Settings) -> Vec<String> {
 /// A service runs only where its file system is mounted already, so it never triggers an automount.
 fn automounts(fstab: &str) -> impl Iterator<Item = String> {
     fstab.lines().filter_map(|line| {
-        let [source, dir, kind, options] = *Vec::from_iter(line.split_whitespace()).first_chunk::<4>()?;
-        let waits = options.split(',').any(|option| option == "x-systemd.automount");
+        let [source, dir, kind, options] =
+            *Vec::from_iter(line.split_whitespace()).first_chunk::<4>()?;
+        let waits = options
+            .split(',')
+            .any(|option| option == "x-systemd.automount");
         (waits && kind.ends_with("pulsarfs") && !source.starts_with('#')).then(|| {
             format!(
-                "after a boot, no service can use {dir:?} until another program does; remove x-systemd.automount from /etc/fstab"
+                "after a boot, no service can use {dir:?} until another program does; remove \
+                 x-systemd.automount from /etc/fstab"
             )
         })
     })
@@ -69,6 +105,8 @@ mod tests {
     fn an_automount_gets_a_warning() {
         let fstab = "data /a pulsarfs _netdev,x-systemd.automount 0 0\n#data /b pulsarfs x-systemd.automount\n\n\
                      data /c pulsarfs _netdev\nhost:/ /d nfs x-systemd.automount";
-        assert!(matches!(&Vec::from_iter(super::automounts(fstab))[..], [one] if one.contains("/a")));
+        assert!(
+            matches!(&Vec::from_iter(super::automounts(fstab))[..], [one] if one.contains("/a"))
+        );
     }
 }

@@ -1,14 +1,15 @@
-//! POSIX access control lists: their effect on the mode, and what new files inherit. They are stored in the kernel's
-//! format, in the extended attributes [`ACCESS`] and [`DEFAULT`].
+//! POSIX access control lists: their effect on the mode, and what new files inherit. They are
+//! stored in the kernel's format, in the extended attributes [`ACCESS`] and [`DEFAULT`].
 //!
 //! ```text
 //! u32 version (2), entries: u16 tag, u16 permissions, u32 id
 //! ```
 //!
 //! Invariants:
-//! - An access list is stored only if it says more than the mode. Otherwise it only sets the mode. A default list is always stored.
-//! - The mode's group bits are the list's mask, or the owning group's entry in a list without a mask. The bits for owner
-//!   and others are those of the list.
+//! - An access list is stored only if it says more than the mode. Otherwise it only sets the mode.
+//!   A default list is always stored.
+//! - The mode's group bits are the list's mask, or the owning group's entry in a list without a
+//!   mask. The bits for owner and others are those of the list.
 //!
 //! Excludes: access checks (the kernel makes them).
 
@@ -46,10 +47,12 @@ pub struct Acl {
 }
 
 impl Acl {
-    /// Decodes a list. Returns `None` for a list without entries, which means that the attribute must be removed.
+    /// Decodes a list. Returns `None` for a list without entries, which means that the attribute
+    /// must be removed.
     ///
     /// # Errors
-    /// `NotSupported` for an unknown version; `Invalid` if entries are missing, malformed or out of order.
+    /// `NotSupported` for an unknown version; `Invalid` if entries are missing, malformed or out of
+    /// order.
     pub fn decode(bytes: &[u8]) -> Result<Option<Acl>> {
         const BAD: FsError = FsError::Invalid("not an access control list");
         if bytes.len() < HEAD {
@@ -65,8 +68,16 @@ impl Acl {
             .chunks_exact(ENTRY)
             .map(|e| {
                 let tag = get_u16(e, 0);
-                let id = if matches!(tag, USER | GROUP) { get_u32(e, 4) } else { NO_ID };
-                Entry { tag, perm: get_u16(e, 2), id }
+                let id = if matches!(tag, USER | GROUP) {
+                    get_u32(e, 4)
+                } else {
+                    NO_ID
+                };
+                Entry {
+                    tag,
+                    perm: get_u16(e, 2),
+                    id,
+                }
             })
             .collect();
         if entries.is_empty() {
@@ -76,26 +87,61 @@ impl Acl {
         let named = count(USER) + count(GROUP);
         let known = [USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER];
         let right = entries.windows(2).all(|w| w[0].tag <= w[1].tag)
-            && entries.iter().all(|e| e.perm & !7 == 0 && known.contains(&e.tag))
-            && entries.iter().all(|e| !matches!(e.tag, USER | GROUP) || e.id != NO_ID)
-            && [USER_OBJ, GROUP_OBJ, OTHER].into_iter().all(|tag| count(tag) == 1)
+            && entries
+                .iter()
+                .all(|e| e.perm & !7 == 0 && known.contains(&e.tag))
+            && entries
+                .iter()
+                .all(|e| !matches!(e.tag, USER | GROUP) || e.id != NO_ID)
+            && [USER_OBJ, GROUP_OBJ, OTHER]
+                .into_iter()
+                .all(|tag| count(tag) == 1)
             && (count(MASK) == 1 || named == 0 && count(MASK) == 0);
-        if right { Ok(Some(Acl { entries })) } else { Err(BAD) }
+        if right {
+            Ok(Some(Acl { entries }))
+        } else {
+            Err(BAD)
+        }
     }
 
     /// The list that grants the same as a mode.
     pub fn of_mode(mode: u32) -> Acl {
-        Acl { entries: [USER_OBJ, GROUP_OBJ, OTHER].map(|tag| Entry { tag, perm: 0, id: NO_ID }).into() }.with_mode(mode)
+        Acl {
+            entries: [USER_OBJ, GROUP_OBJ, OTHER]
+                .map(|tag| Entry {
+                    tag,
+                    perm: 0,
+                    id: NO_ID,
+                })
+                .into(),
+        }
+        .with_mode(mode)
     }
 
-    /// The permissions of a user with some groups, on a file with this owner and group. Each bit holds for itself.
+    /// The permissions of a user with some groups, on a file with this owner and group. Each bit
+    /// holds for itself.
     pub fn grants(&self, (owner, group): (u32, u32), uid: u32, groups: &[u32]) -> u16 {
-        let of =
-            |applies: &dyn Fn(&Entry) -> bool| self.entries.iter().filter(|e| applies(e)).map(|e| e.perm).reduce(|a, b| a | b);
-        let of_groups = || of(&|e| e.tag == GROUP_OBJ && groups.contains(&group) || e.tag == GROUP && groups.contains(&e.id));
+        let of = |applies: &dyn Fn(&Entry) -> bool| {
+            self.entries
+                .iter()
+                .filter(|e| applies(e))
+                .map(|e| e.perm)
+                .reduce(|a, b| a | b)
+        };
+        let of_groups = || {
+            of(&|e| {
+                e.tag == GROUP_OBJ && groups.contains(&group)
+                    || e.tag == GROUP && groups.contains(&e.id)
+            })
+        };
         let mask = of(&|e| e.tag == MASK).unwrap_or(7);
-        let masked = of(&|e| e.tag == USER && e.id == uid).or_else(of_groups).map(|perm| perm & mask);
-        of(&|e| e.tag == USER_OBJ && uid == owner).or(masked).or_else(|| of(&|e| e.tag == OTHER)).unwrap_or(0)
+        let masked = of(&|e| e.tag == USER && e.id == uid)
+            .or_else(of_groups)
+            .map(|perm| perm & mask);
+        of(&|e| e.tag == USER_OBJ && uid == owner)
+            .or(masked)
+            .or_else(|| of(&|e| e.tag == OTHER))
+            .unwrap_or(0)
     }
 
     /// Encodes the list.
@@ -110,18 +156,28 @@ impl Acl {
     }
 
     fn perm(&mut self, tag: u16) -> Option<&mut u16> {
-        self.entries.iter_mut().find(|e| e.tag == tag).map(|e| &mut e.perm)
+        self.entries
+            .iter_mut()
+            .find(|e| e.tag == tag)
+            .map(|e| &mut e.perm)
     }
 
-    /// The permissions that the mode's group bits show: the mask, or the owning group's entry in a list without a mask.
+    /// The permissions that the mode's group bits show: the mask, or the owning group's entry in a
+    /// list without a mask.
     fn group_class(&mut self) -> Option<&mut u16> {
-        let tag = if self.entries.iter().any(|e| e.tag == MASK) { MASK } else { GROUP_OBJ };
+        let tag = if self.entries.iter().any(|e| e.tag == MASK) {
+            MASK
+        } else {
+            GROUP_OBJ
+        };
         self.perm(tag)
     }
 
     /// Whether a mode can express the whole list.
     pub fn is_mode(&self) -> bool {
-        self.entries.iter().all(|e| matches!(e.tag, USER_OBJ | GROUP_OBJ | OTHER))
+        self.entries
+            .iter()
+            .all(|e| matches!(e.tag, USER_OBJ | GROUP_OBJ | OTHER))
     }
 
     /// Returns `mode` with the list's permissions.
@@ -147,8 +203,9 @@ impl Acl {
         self
     }
 
-    /// Returns the mode and the access list of a new file in a directory with this default list. `mode` is the mode that the
-    /// caller requested, without its umask. Returns no list if the mode alone grants the same rights.
+    /// Returns the mode and the access list of a new file in a directory with this default list.
+    /// `mode` is the mode that the caller requested, without its umask. Returns no list if the mode
+    /// alone grants the same rights.
     #[must_use]
     pub fn inherit(&self, mode: u32) -> (u32, Option<Acl>) {
         let both = mode & (self.mode(0) | !0o777);
@@ -162,12 +219,25 @@ mod tests {
     use super::*;
 
     fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
-        let entries = entries.iter().map(|(tag, perm, id)| Entry { tag: *tag, perm: *perm, id: *id }).collect();
+        let entries = entries
+            .iter()
+            .map(|(tag, perm, id)| Entry {
+                tag: *tag,
+                perm: *perm,
+                id: *id,
+            })
+            .collect();
         Acl { entries }.encode()
     }
 
-    const FULL: &[(u16, u16, u32)] =
-        &[(USER_OBJ, 7, NO_ID), (USER, 6, 1000), (GROUP_OBJ, 5, NO_ID), (GROUP, 7, 50), (MASK, 6, NO_ID), (OTHER, 4, NO_ID)];
+    const FULL: &[(u16, u16, u32)] = &[
+        (USER_OBJ, 7, NO_ID),
+        (USER, 6, 1000),
+        (GROUP_OBJ, 5, NO_ID),
+        (GROUP, 7, 50),
+        (MASK, 6, NO_ID),
+        (OTHER, 4, NO_ID),
+    ];
 
     #[test]
     fn access_lists_are_parsed_strictly() {
@@ -180,20 +250,43 @@ mod tests {
         for left_out in 0..FULL.len() {
             let mut entries = FULL.to_vec();
             let tag = entries.remove(left_out).0;
-            assert_eq!(Acl::decode(&acl(&entries)).is_ok(), matches!(tag, USER | GROUP), "without {tag}");
+            assert_eq!(
+                Acl::decode(&acl(&entries)).is_ok(),
+                matches!(tag, USER | GROUP),
+                "without {tag}"
+            );
         }
         let mut disordered = FULL.to_vec();
         disordered.swap(0, 1);
         assert!(Acl::decode(&acl(&disordered)).is_err());
-        assert!(Acl::decode(&acl(&[(USER_OBJ, 8, NO_ID), (GROUP_OBJ, 5, NO_ID), (OTHER, 4, NO_ID)])).is_err());
+        assert!(
+            Acl::decode(&acl(&[
+                (USER_OBJ, 8, NO_ID),
+                (GROUP_OBJ, 5, NO_ID),
+                (OTHER, 4, NO_ID)
+            ]))
+            .is_err()
+        );
     }
 
     #[test]
     fn the_first_matching_class_decides() {
         let list = Acl::decode(&acl(FULL)).unwrap().unwrap();
-        let askers = [(1, &[][..]), (1000, &[2]), (3, &[2]), (3, &[2, 50]), (3, &[9])];
-        assert_eq!(askers.map(|(uid, groups)| list.grants((1, 2), uid, groups)), [7, 6, 4, 6, 4]);
-        assert_eq!(askers.map(|(uid, groups)| Acl::of_mode(0o40_105).grants((1, 2), uid, groups)), [1, 0, 0, 0, 5]);
+        let askers = [
+            (1, &[][..]),
+            (1000, &[2]),
+            (3, &[2]),
+            (3, &[2, 50]),
+            (3, &[9]),
+        ];
+        assert_eq!(
+            askers.map(|(uid, groups)| list.grants((1, 2), uid, groups)),
+            [7, 6, 4, 6, 4]
+        );
+        assert_eq!(
+            askers.map(|(uid, groups)| Acl::of_mode(0o40_105).grants((1, 2), uid, groups)),
+            [1, 0, 0, 0, 5]
+        );
     }
 
     #[test]
@@ -203,8 +296,17 @@ mod tests {
         assert_eq!(list.mode(0o102_000), 0o102_764);
         let changed = list.clone().with_mode(0o640);
         assert_eq!(changed.mode(0), 0o640);
-        assert_eq!(changed.entries[2].perm, 5, "the owning group's own entry stays");
-        let plain = Acl::decode(&acl(&[(USER_OBJ, 7, NO_ID), (GROUP_OBJ, 5, NO_ID), (OTHER, 1, NO_ID)])).unwrap().unwrap();
+        assert_eq!(
+            changed.entries[2].perm, 5,
+            "the owning group's own entry stays"
+        );
+        let plain = Acl::decode(&acl(&[
+            (USER_OBJ, 7, NO_ID),
+            (GROUP_OBJ, 5, NO_ID),
+            (OTHER, 1, NO_ID),
+        ]))
+        .unwrap()
+        .unwrap();
         assert!(plain.is_mode());
         assert_eq!(plain.with_mode(0o640).mode(0), 0o640);
     }
@@ -216,8 +318,17 @@ mod tests {
         assert_eq!(mode, 0o100_664);
         let inherited = inherited.unwrap();
         assert_eq!(inherited.mode(0), 0o664);
-        assert_eq!(inherited.entries[1].perm, 6, "named entries are inherited as they are");
-        let plain = Acl::decode(&acl(&[(USER_OBJ, 7, NO_ID), (GROUP_OBJ, 5, NO_ID), (OTHER, 0, NO_ID)])).unwrap().unwrap();
+        assert_eq!(
+            inherited.entries[1].perm, 6,
+            "named entries are inherited as they are"
+        );
+        let plain = Acl::decode(&acl(&[
+            (USER_OBJ, 7, NO_ID),
+            (GROUP_OBJ, 5, NO_ID),
+            (OTHER, 0, NO_ID),
+        ]))
+        .unwrap()
+        .unwrap();
         assert_eq!(plain.inherit(0o100_666), (0o100_640, None));
     }
 }

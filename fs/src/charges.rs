@@ -46,7 +46,9 @@ impl Who {
     }
 
     pub(crate) fn of_key(key: u64) -> Option<Who> {
-        [Who::Project, Who::User, Who::Group].get((key >> 32) as usize).map(|who| who(key as u32))
+        [Who::Project, Who::User, Who::Group]
+            .get((key >> 32) as usize)
+            .map(|who| who(key as u32))
     }
 }
 
@@ -60,11 +62,17 @@ pub struct Amount {
 }
 
 impl Amount {
-    pub(crate) const ZERO: Amount = Amount { blocks: 0, files: 0 };
+    pub(crate) const ZERO: Amount = Amount {
+        blocks: 0,
+        files: 0,
+    };
 
     /// Combines the blocks of two amounts, and their files.
     pub(crate) fn zip(self, other: Amount, combine: impl Fn(i64, i64) -> i64) -> Amount {
-        Amount { blocks: combine(self.blocks, other.blocks), files: combine(self.files, other.files) }
+        Amount {
+            blocks: combine(self.blocks, other.blocks),
+            files: combine(self.files, other.files),
+        }
     }
 
     /// Whether a change adds more than some space. A reduction always fits.
@@ -103,8 +111,15 @@ pub(crate) struct Transfer(pub(crate) Payer, pub(crate) Amount);
 
 impl Transfer {
     /// Adds the difference between two versions of an inode, each with its blocks.
-    pub(crate) fn add(transfers: &mut Vec<Transfer>, old: Option<(Payer, u64)>, new: Option<(Payer, u64)>) {
-        let cost = |blocks: u64| Amount { blocks: blocks as i64, files: 1 };
+    pub(crate) fn add(
+        transfers: &mut Vec<Transfer>,
+        old: Option<(Payer, u64)>,
+        new: Option<(Payer, u64)>,
+    ) {
+        let cost = |blocks: u64| Amount {
+            blocks: blocks as i64,
+            files: 1,
+        };
         if old != new {
             transfers.extend(old.map(|(payer, blocks)| Transfer(payer, -cost(blocks))));
             transfers.extend(new.map(|(payer, blocks)| Transfer(payer, cost(blocks))));
@@ -121,11 +136,21 @@ pub struct Demand {
 
 impl Demand {
     /// The change of each account. `None` if the project around some project is unknown.
-    pub(crate) fn changes(&self, parent_of: impl Fn(u32) -> Option<u32>) -> Option<BTreeMap<Who, Amount>> {
+    pub(crate) fn changes(
+        &self,
+        parent_of: impl Fn(u32) -> Option<u32>,
+    ) -> Option<BTreeMap<Who, Amount>> {
         let mut changes = BTreeMap::new();
         for Transfer(payer, amount) in &self.transfers {
-            let mut add = |who| _ = changes.entry(who).and_modify(|sum| *sum = *sum + *amount).or_insert(*amount);
-            [Who::User(payer.uid), Who::Group(payer.gid), Who::Project(0)].into_iter().for_each(&mut add);
+            let mut add = |who| {
+                _ = changes
+                    .entry(who)
+                    .and_modify(|sum| *sum = *sum + *amount)
+                    .or_insert(*amount)
+            };
+            [Who::User(payer.uid), Who::Group(payer.gid), Who::Project(0)]
+                .into_iter()
+                .for_each(&mut add);
             let mut project = payer.project;
             for _ in 0..DEPTH_MAX {
                 if project != 0 {
@@ -138,6 +163,7 @@ impl Demand {
     }
 
     pub(crate) fn only_reduces(&self) -> bool {
-        self.changes(|_| Some(0)).is_some_and(|changes| changes.values().all(|change| !change.exceeds(Amount::ZERO)))
+        self.changes(|_| Some(0))
+            .is_some_and(|changes| changes.values().all(|change| !change.exceeds(Amount::ZERO)))
     }
 }

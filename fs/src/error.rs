@@ -1,5 +1,5 @@
-//! `FsError`: the ways in which a file operation can fail, classified as POSIX does. `errno` numbers appear only here and
-//! in the crate `fuse`.
+//! `FsError`: the ways in which a file operation can fail, classified as POSIX does. `errno`
+//! numbers appear only here and in the crate `fuse`.
 
 use cluster::BlockNo;
 use nix::libc;
@@ -44,7 +44,8 @@ pub enum FsError {
     /// EDQUOT: the operation would take an account over its limit.
     #[error("the quota is exceeded")]
     OverQuota,
-    /// This node must get shares of the quotas first, without tokens. `FileSystem::again` does that.
+    /// This node must get shares of the quotas first, without tokens. `FileSystem::again` does
+    /// that.
     #[error("the quotas are busy; try again")]
     NeedsShare(Box<crate::charges::Demand>),
     /// EXDEV: the operation would move a directory or a hard link to another project.
@@ -86,8 +87,8 @@ pub enum FsError {
     /// EROFS: only the receiver changes a replica.
     #[error("the file system is a replica")]
     ReadOnly,
-    /// EIO: the caller may change nothing, because a loss has undone one of its calls, or because it was killed. Or its node has lost
-    /// the tenancy of the directory.
+    /// EIO: the caller may change nothing, because a loss has undone one of its calls, or because
+    /// it was killed. Or its node has lost the tenancy of the directory.
     #[error("the program may no longer change the file system")]
     Refused,
     /// EIO: a structure on disk is damaged.
@@ -99,9 +100,13 @@ pub enum FsError {
         what: &'static str,
     },
     /// EIO: a newer version of Pulsar wrote this, and this version cannot read it.
-    #[error("a newer version of Pulsar wrote this data ({0}, which this version does not support); update Pulsar on this node")]
+    #[error(
+        "a newer version of Pulsar wrote this data ({0}, which this version does not support); \
+         update Pulsar on this node"
+    )]
     TooNew(String),
-    /// EIO: the disk failed. For example, all copies of a block are damaged, a pointer leads nowhere, or this node was cut off.
+    /// EIO: the disk failed. For example, all copies of a block are damaged, a pointer leads
+    /// nowhere, or this node was cut off.
     #[error("{0}")]
     Disk(DiskError),
 }
@@ -117,11 +122,16 @@ impl FsError {
         FsError::corrupt(inode, "a name in the snapshot has lost its inode")
     }
 
-    /// Whether the data on the disks is damaged on all copies, or unreadable for this version. A retry does not help, but
-    /// operations on other objects can continue.
+    /// Whether the data on the disks is damaged on all copies, or unreadable for this version. A
+    /// retry does not help, but operations on other objects can continue.
     pub fn is_damage(&self) -> bool {
         use DiskError::{Corrupt, NoSuchBlock};
-        matches!(self, FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(Corrupt(_) | NoSuchBlock(_)))
+        matches!(
+            self,
+            FsError::Corrupt { .. }
+                | FsError::TooNew(_)
+                | FsError::Disk(Corrupt(_) | NoSuchBlock(_))
+        )
     }
 
     /// The `errno` for the kernel.
@@ -151,7 +161,9 @@ impl FsError {
             FsError::Interrupted => libc::EINTR,
             FsError::Stale => libc::ESTALE,
             FsError::ReadOnly => libc::EROFS,
-            FsError::Refused | FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(_) => libc::EIO,
+            FsError::Refused | FsError::Corrupt { .. } | FsError::TooNew(_) | FsError::Disk(_) => {
+                libc::EIO
+            }
         }
     }
 }

@@ -1,11 +1,13 @@
 //! `fs`: an almost ordinary file system over the shared logical disk.
 //!
-//! File operations are sequential `async fn`s over [`sld::Disk`]. Each one takes tokens, reads blocks, assembles an
-//! operation and commits it. There is no journal: the order of block writes makes every change of names atomic across
-//! crashes (`store::directory`, `ops`). This layer never talks to another node.
+//! File operations are sequential `async fn`s over [`sld::Disk`]. Each one takes tokens, reads
+//! blocks, assembles an operation and commits it. There is no journal: the order of block writes
+//! makes every change of names atomic across crashes (`store::directory`, `ops`). This layer never
+//! talks to another node.
 //!
-//! Each folder imports only those before it: `store` has the structures on the disk and the commit, `ops` the file operations,
-//! and `upkeep` the check, the repair and the collector. `snapshot`, `quota`, `transfer` and `restore` build on them.
+//! Each folder imports only those before it: `store` has the structures on the disk and the commit,
+//! `ops` the file operations, and `upkeep` the check, the repair and the collector. `snapshot`,
+//! `quota`, `transfer` and `restore` build on them.
 
 pub mod acl;
 mod charges;
@@ -23,8 +25,8 @@ pub mod upkeep;
 
 pub use error::{FsError, Result};
 pub use ops::{
-    AccessPolicy, AccessTimes, Caller, Clock, DirEntry, FileSystem, FormatParams, NewNode, OnRemoval, OpenFlags, RenameFlags,
-    SetAttributes, SetTime, StatFs,
+    AccessPolicy, AccessTimes, Caller, Clock, DirEntry, FileSystem, FormatParams, NewNode,
+    OnRemoval, OpenFlags, RenameFlags, SetAttributes, SetTime, StatFs,
 };
 pub use store::call::{Author, Call, MountId};
 pub use store::format::{ExtentRecord, Superblock, Time};

@@ -1,4 +1,5 @@
-//! This layer counts the requests of programs, as the kernel passes them on. The kernel answers many calls from its caches.
+//! This layer counts the requests of programs, as the kernel passes them on. The kernel answers
+//! many calls from its caches.
 
 cluster::meters! { "files":
     LOOKUP = "lookup",

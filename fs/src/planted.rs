@@ -41,7 +41,14 @@ pub(crate) const fn is(_: Bug) -> bool {
 /// Runs a test, which must pass. It must then fail with each of these bugs.
 #[cfg(test)]
 pub(crate) fn require_found(bugs: &[Bug], test: impl AsyncFn()) {
-    let run = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(test());
+    let run = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .unwrap()
+            .block_on(test())
+    };
     run();
     for bug in bugs {
         PLANTED.set(Some(*bug));

@@ -1,13 +1,17 @@
-//! Quotas for directories, users and groups. Each commit compares its inodes with their old blocks, so no operation has quota code.
+//! Quotas for directories, users and groups. Each commit compares its inodes with their old blocks,
+//! so no operation has quota code.
 //!
-//! The *quota file* has each account's limit and use, and each node's *share* of the rest. A node spends its share in memory.
+//! The *quota file* has each account's limit and use, and each node's *share* of the rest. A node
+//! spends its share in memory.
 //!
 //! Invariants:
-//! - A node spends a share only after the quota file has it durably. So the shares of a dead node cover all that it has spent.
-//!   They stay reserved until a count, unless another incarnation has the directory for itself.
-//! - A node has a durable *slot* in the quota file while it may have changes that the accounts lack. A dead slot calls for a
-//!   count.
-//! - A commit that lacks a share has no effect. Its operation gets one without tokens, and begins again.
+//! - A node spends a share only after the quota file has it durably. So the shares of a dead node
+//!   cover all that it has spent. They stay reserved until a count, unless another incarnation has
+//!   the directory for itself.
+//! - A node has a durable *slot* in the quota file while it may have changes that the accounts
+//!   lack. A dead slot calls for a count.
+//! - A commit that lacks a share has no effect. Its operation gets one without tokens, and begins
+//!   again.
 //!
 //! Excludes: the snapshot for a count, and the notice that recalls shares (both in `node`).
 
@@ -38,8 +42,8 @@ impl FileSystem {
         self.disk().snapshots().quota_file.is_some()
     }
 
-    /// All accounts, each with the limit that applies to it. The recent changes of other nodes are missing, unless the caller has
-    /// recalled the shares.
+    /// All accounts, each with the limit that applies to it. The recent changes of other nodes are
+    /// missing, unless the caller has recalled the shares.
     pub fn accounts(&self) -> BoxFuture<'_, Result<Vec<(Who, Account)>>> {
         Box::pin(async move {
             if !self.has_quotas() {
@@ -55,7 +59,8 @@ impl FileSystem {
         })
     }
 
-    /// Changes the limit that applies to an account. It binds a node after that has returned its shares.
+    /// Changes the limit that applies to an account. It binds a node after that has returned its
+    /// shares.
     pub fn change_limit<'a>(
         &'a self,
         who: Who,
@@ -77,7 +82,8 @@ impl FileSystem {
             if !self.has_quotas() {
                 return Ok(whole);
             }
-            let limited = tokio::time::timeout(STAT_TIME_MAX, Box::pin(self.within_quotas(ino, whole))).await;
+            let limited =
+                tokio::time::timeout(STAT_TIME_MAX, Box::pin(self.within_quotas(ino, whole))).await;
             Ok(limited.ok().and_then(Result::ok).unwrap_or(whole))
         })
     }
@@ -87,13 +93,23 @@ impl FileSystem {
         let quota_file = QuotaFile::open(self, Mode::Shared).await?;
         let mut tightest = [u64::MAX; 2];
         for (who, account) in quota_file.chain(project).await? {
-            let (limit, used) = (account.limit.unwrap_or_default(), account.used + self.shares.unsettled(who));
+            let (limit, used) = (
+                account.limit.unwrap_or_default(),
+                account.used + self.shares.unsettled(who),
+            );
             let free_space = |limit: u64, used: i64| limit.saturating_sub(used.max(0) as u64);
-            if let Some(blocks) = limit.blocks.filter(|limit| free_space(*limit, used.blocks) < tightest[0]) {
+            if let Some(blocks) = limit
+                .blocks
+                .filter(|limit| free_space(*limit, used.blocks) < tightest[0])
+            {
                 tightest[0] = free_space(blocks, used.blocks);
-                (stat.blocks, stat.free, stat.available) = (blocks, tightest[0], stat.available.min(tightest[0]));
+                (stat.blocks, stat.free, stat.available) =
+                    (blocks, tightest[0], stat.available.min(tightest[0]));
             }
-            if let Some(files) = limit.files.filter(|limit| free_space(*limit, used.files) < tightest[1]) {
+            if let Some(files) = limit
+                .files
+                .filter(|limit| free_space(*limit, used.files) < tightest[1])
+            {
                 tightest[1] = free_space(files, used.files);
                 // `df` shows the difference of these two as used.
                 stat.files_free = stat.files_free.min(tightest[1]);

@@ -1,6 +1,7 @@
 //! Makes a part of the live file system equal to a snapshot.
 //!
-//! - `plan` compares the snapshot with one of the present, and adds up the space that the restore needs. It changes nothing.
+//! - `plan` compares the snapshot with one of the present, and adds up the space that the restore
+//!   needs. It changes nothing.
 //! - `apply` carries the plan out, one file after the other. A failure concerns only its own file.
 //! - `contents` finds the blocks of one file that differ.
 //!
@@ -10,7 +11,8 @@
 //! - Names come before names go. What a failed file would have replaced stays.
 //! - A restore can stop anywhere. The next one compares anew, so it needs no state.
 //!
-//! Excludes: the single changes, and their order on the disks (`ops::revive`, `ops::data::point_back`).
+//! Excludes: the single changes, and their order on the disks (`ops::revive`,
+//! `ops::data::point_back`).
 
 mod apply;
 mod contents;
@@ -25,7 +27,8 @@ use std::collections::BTreeSet;
 /// The rights and the costs of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct Means {
-    /// Whether it may revive removed inodes, and point back at old blocks. All nodes must know that.
+    /// Whether it may revive removed inodes, and point back at old blocks. All nodes must know
+    /// that.
     pub points_back: bool,
     /// Whether the snapshot of the present stays.
     pub keeps_present: bool,

@@ -1,7 +1,8 @@
 //! Reads snapshots, and frees their blocks after a deletion.
 //!
-//! [`AsOf`] shows the blocks of one snapshot, and the ordinary read operations do the rest. It reads past tokens and caches. Only
-//! after a miss does it take an inode's token, so a backup seldom disturbs a writer.
+//! [`AsOf`] shows the blocks of one snapshot, and the ordinary read operations do the rest. It
+//! reads past tokens and caches. Only after a miss does it take an inode's token, so a backup
+//! seldom disturbs a writer.
 //!
 //! Excludes: the snapshot point (`sld`), and how a commit keeps old blocks (`store::keep`).
 
@@ -36,8 +37,15 @@ impl FileSystem {
     #[must_use]
     pub fn as_of(&self, snapshot: &Snapshot) -> Arc<FileSystem> {
         let mut views = self.views.lock();
-        let known = views.extract_if(.., |(number, _)| *number == snapshot.number).next();
-        let open = || Arc::new(self.on(Frozen::new(Arc::new(AsOf::new(self.shared_disk(), snapshot)))));
+        let known = views
+            .extract_if(.., |(number, _)| *number == snapshot.number)
+            .next();
+        let open = || {
+            Arc::new(self.on(Frozen::new(Arc::new(AsOf::new(
+                self.shared_disk(),
+                snapshot,
+            )))))
+        };
         let view = known.map_or_else(open, |(_, view)| view);
         view.is_snapshot.get_or_init(|| ());
         if views.len() == VIEWS_MAX {
@@ -50,9 +58,18 @@ impl FileSystem {
 
 /// Reads some inodes and the roots of their histories, in two requests.
 async fn preload_roots(stored: &Frozen, inodes: &[Ino]) {
-    stored.preload(&Vec::from_iter(inodes.iter().map(|ino| ino.block()))).await;
-    let root = |ino: &Ino| Some((ino.object(), Age::of(&stored.try_read(ino.object(), ino.block())?).history?));
-    stored.preload_owned(&Vec::from_iter(inodes.iter().filter_map(root))).await;
+    stored
+        .preload(&Vec::from_iter(inodes.iter().map(|ino| ino.block())))
+        .await;
+    let root = |ino: &Ino| {
+        Some((
+            ino.object(),
+            Age::of(&stored.try_read(ino.object(), ino.block())?).history?,
+        ))
+    };
+    stored
+        .preload_owned(&Vec::from_iter(inodes.iter().filter_map(root)))
+        .await;
 }
 
 /// A disk without tokens that has read some inodes and the roots of their histories.
@@ -77,7 +94,11 @@ impl AsOf {
     pub fn new(disk: Arc<dyn Disk>, snapshot: &Snapshot) -> Self {
         // A reader of the past misses no change of the present.
         let disk = disk.for_purpose(sld::Purpose::LookUp).unwrap_or(disk);
-        AsOf { disk, number: snapshot.number, counter: snapshot.counter }
+        AsOf {
+            disk,
+            number: snapshot.number,
+            counter: snapshot.counter,
+        }
     }
 
     /// Judges the present version of a block. `None` if the snapshot needs a copy.
@@ -86,20 +107,34 @@ impl AsOf {
         match read {
             Ok(read) if read.tag.kind == Kind::Super => Some(Ok(read.data.clone())),
             Ok(read) if block != ino.block() => {
-                let is_seen = read.tag.kind != Kind::Free && read.tag.owner == ino.0 && read.version.counter() <= self.counter;
+                let is_seen = read.tag.kind != Kind::Free
+                    && read.tag.owner == ino.0
+                    && read.version.counter() <= self.counter;
                 is_seen.then(|| Ok(read.data.clone()))
             }
-            Ok(read) if matches!(read.tag.kind, Kind::Inode | Kind::Removed) => match Age::of(&read.data) {
-                age if age.born >= self.number || age.until.is_some_and(|until| until < self.number) => gone,
-                age => (age.since < self.number).then(|| Ok(Age { until: None, ..age }.stamp(&read.data))),
-            },
+            Ok(read) if matches!(read.tag.kind, Kind::Inode | Kind::Removed) => {
+                match Age::of(&read.data) {
+                    age if age.born >= self.number
+                        || age.until.is_some_and(|until| until < self.number) =>
+                    {
+                        gone
+                    }
+                    age => (age.since < self.number)
+                        .then(|| Ok(Age { until: None, ..age }.stamp(&read.data))),
+                }
+            }
             Ok(_) => gone,
             Err(error) => (block == ino.block()).then(|| Err(error.clone())),
         }
     }
 
     /// Finds the copies of an inode's blocks. A damaged or changing history hides them.
-    async fn places(&self, source: Source<'_>, ino: Ino, blocks: &[BlockNo]) -> Read<Vec<Option<Found>>> {
+    async fn places(
+        &self,
+        source: Source<'_>,
+        ino: Ino,
+        blocks: &[BlockNo],
+    ) -> Read<Vec<Option<Found>>> {
         let found = async {
             match History::of(source, &load_even_removed(source, ino).await?).await? {
                 Some(history) => history.copies(source, blocks, self.number).await,
@@ -113,24 +148,53 @@ impl AsOf {
     }
 
     /// Reads copies, and takes those whose tags prove that they are the right ones.
-    async fn take(&self, places: Vec<(Ino, BlockNo, Found)>, misses: &mut Misses, results: &mut [Read<Block>]) -> Read<()> {
-        let sources = places.iter().map(|(_, block, found)| if let Found::Copy(copy) = found { *copy } else { *block });
+    async fn take(
+        &self,
+        places: Vec<(Ino, BlockNo, Found)>,
+        misses: &mut Misses,
+        results: &mut [Read<Block>],
+    ) -> Read<()> {
+        let sources = places.iter().map(|(_, block, found)| {
+            if let Found::Copy(copy) = found {
+                *copy
+            } else {
+                *block
+            }
+        });
         let reads = read_each(&*self.disk, &Vec::from_iter(sources)).await?;
         for ((ino, block, found), read) in places.into_iter().zip(reads) {
-            let is_right = |Tag { kind, owner, offset, birth }| match found {
-                Found::Copy(_) => (kind, owner, offset) == (Kind::Kept, ino.0, block.pack()) && birth <= self.number.0,
+            let is_right = |Tag {
+                                kind,
+                                owner,
+                                offset,
+                                birth,
+                            }| match found {
+                Found::Copy(_) => {
+                    (kind, owner, offset) == (Kind::Kept, ino.0, block.pack())
+                        && birth <= self.number.0
+                }
                 Found::Returned(mark) => (kind, owner, birth) == (Kind::Data, ino.0, mark),
             };
             if let Some(read) = read.ok().filter(|read| is_right(read.tag)) {
-                let wanted = misses.get_mut(&ino).and_then(|blocks| blocks.remove(&block));
-                wanted.into_iter().flatten().for_each(|at| results[at] = Ok(read.data.clone()));
+                let wanted = misses
+                    .get_mut(&ino)
+                    .and_then(|blocks| blocks.remove(&block));
+                wanted
+                    .into_iter()
+                    .flatten()
+                    .for_each(|at| results[at] = Ok(read.data.clone()));
             }
         }
         misses.retain(|_, blocks| !blocks.is_empty());
         Ok(())
     }
 
-    async fn find_copies(&self, stored: Frozen, mut misses: Misses, results: &mut [Read<Block>]) -> Read<()> {
+    async fn find_copies(
+        &self,
+        stored: Frozen,
+        mut misses: Misses,
+        results: &mut [Read<Block>],
+    ) -> Read<()> {
         preload_roots(&stored, &Vec::from_iter(misses.keys().copied())).await;
         // A restore, and the next write after it, each move the contents once more.
         for has_token in [false, true, true, true] {
@@ -140,12 +204,21 @@ impl AsOf {
                 let found = if has_token {
                     let _tokens = self.disk.acquire(&[(ino.object(), Mode::Shared)]).await?;
                     // One disk may show this node's overwrite before another disk has the copy.
-                    let _ = self.disk.flush_under_tokens(&[FlushTarget::Object(ino.object())]).await;
-                    self.places(Source::disk(&*self.disk), *ino, &blocks).await?
+                    let _ = self
+                        .disk
+                        .flush_under_tokens(&[FlushTarget::Object(ino.object())])
+                        .await;
+                    self.places(Source::disk(&*self.disk), *ino, &blocks)
+                        .await?
                 } else {
                     self.places(Source::disk(&stored), *ino, &blocks).await?
                 };
-                places.extend(blocks.into_iter().zip(found).filter_map(|(block, copy)| Some((*ino, block, copy?))));
+                places.extend(
+                    blocks
+                        .into_iter()
+                        .zip(found)
+                        .filter_map(|(block, copy)| Some((*ino, block, copy?))),
+                );
             }
             self.take(places, &mut misses, results).await?;
         }
@@ -154,15 +227,32 @@ impl AsOf {
 }
 
 impl BlockSource for AsOf {
-    fn owned<'a>(&'a self, blocks: &'a [(ObjectId, BlockNo)]) -> BoxFuture<'a, Read<Vec<Read<Block>>>> {
+    fn owned<'a>(
+        &'a self,
+        blocks: &'a [(ObjectId, BlockNo)],
+    ) -> BoxFuture<'a, Read<Vec<Read<Block>>>> {
         Box::pin(async move {
-            let reads = read_each(&*self.disk, &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
-            let (mut results, mut misses, stored) = (Vec::new(), Misses::new(), Frozen::of(self.disk.clone()));
+            let reads = read_each(
+                &*self.disk,
+                &Vec::from_iter(blocks.iter().map(|(_, block)| *block)),
+            )
+            .await?;
+            let (mut results, mut misses, stored) =
+                (Vec::new(), Misses::new(), Frozen::of(self.disk.clone()));
             for (at, (&(object, block), read)) in blocks.iter().zip(&reads).enumerate() {
-                let ObjectId::Inode(ino) = object else { return Err(DiskError::NoSuchBlock(block)) };
+                let ObjectId::Inode(ino) = object else {
+                    return Err(DiskError::NoSuchBlock(block));
+                };
                 results.push(self.judge(Ino(ino), block, read).unwrap_or_else(|| {
-                    read.iter().filter(|_| block.pack() == ino).for_each(|read| stored.remember((object, block), &read.data));
-                    misses.entry(Ino(ino)).or_default().entry(block).or_default().push(at);
+                    read.iter()
+                        .filter(|_| block.pack() == ino)
+                        .for_each(|read| stored.remember((object, block), &read.data));
+                    misses
+                        .entry(Ino(ino))
+                        .or_default()
+                        .entry(block)
+                        .or_default()
+                        .push(at);
                     Err(DiskError::Corrupt(block))
                 }));
             }

@@ -1,7 +1,8 @@
 //! Compares two snapshots, and turns the difference into a stream that any directory can receive.
 //!
 //! - `changes` finds the names and bytes that differ, without a walk of the tree.
-//! - `send` orders them, so that a receiver needs no table of inodes. The same snapshots always give the same records.
+//! - `send` orders them, so that a receiver needs no table of inodes. The same snapshots always
+//!   give the same records.
 //! - `emit` does that for version 2, which also mends and compares a copy.
 //! - `record` has the frames and version 1, and `step` has version 2.
 //! - `receive` applies a stream.

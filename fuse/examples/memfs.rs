@@ -1,4 +1,5 @@
-//! Mounts an in-memory file system: `memfs MIB DIRECTORY…`. Exits after the last unmount. Needs root and /dev/fuse.
+//! Mounts an in-memory file system: `memfs MIB DIRECTORY…`. Exits after the last unmount. Needs
+//! root and /dev/fuse.
 
 use fs::{FileSystem, FormatParams, Time};
 use fuse::{MountOptions, ServeOptions, Server, Unmount, mount};
@@ -9,7 +10,10 @@ use std::sync::Arc;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args_os().skip(1);
-    let mib: u32 = arguments.next().and_then(|a| a.to_str()?.parse().ok()).ok_or("usage: memfs MIB DIRECTORY…")?;
+    let mib: u32 = arguments
+        .next()
+        .and_then(|a| a.to_str()?.parse().ok())
+        .ok_or("usage: memfs MIB DIRECTORY…")?;
     let disk = MemoryDisk::new(&[mib * 128, mib * 128]);
     let params = FormatParams {
         uuid: *b"in memory only..",
@@ -26,7 +30,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut handles = Vec::new();
     for directory in arguments.map(PathBuf::from) {
         let fuse = mount("memfs", &directory, &MountOptions::parse("rw")?)?;
-        let options = ServeOptions { directory: Some(directory), ..ServeOptions::default() };
+        let options = ServeOptions {
+            directory: Some(directory),
+            ..ServeOptions::default()
+        };
         let handle = server.serve(fuse, options)?;
         handle.ready().await?;
         handles.push(handle);
@@ -43,8 +50,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-#[expect(clippy::disallowed_methods, reason = "the example's clock is the wall clock")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the example's clock is the wall clock"
+)]
 fn now() -> Time {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    Time { seconds: since.as_secs() as i64, nanos: since.subsec_nanos() }
+    let since = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap_or_default();
+    Time {
+        seconds: since.as_secs() as i64,
+        nanos: since.subsec_nanos(),
+    }
 }

@@ -1,8 +1,10 @@
 //! `fuse`: serves a [`fs::FileSystem`] to the Linux kernel. `fs` decides what each operation does.
 //!
 //! - [`Server`] has the mounts of one file system, and `requests` answers the kernel.
-//! - `kernel` keeps the kernel's caches coherent, and `caller` reads what `/proc` says about a calling process.
-//! - `loss_guard` blocks the programs that have lost changes, and `outlive` lets a mount survive its daemon.
+//! - `kernel` keeps the kernel's caches coherent, and `caller` reads what `/proc` says about a
+//!   calling process.
+//! - `loss_guard` blocks the programs that have lost changes, and `outlive` lets a mount survive
+//!   its daemon.
 //! - `mount` makes, replaces and removes the mounts.
 
 mod caller;
@@ -18,8 +20,8 @@ pub use kernel::Lifetime;
 pub use kernel::unanswered::Unanswered;
 pub use loss_guard::{BlockReason, BlockedProgram, Lost, LostLock};
 pub use mount::{
-    Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin, kernel_lacks, mount, remount, replace,
-    split_options, unmount,
+    Begun, Child, Detached, MountOptions, TRANSFER_MAX, UnknownOption, Unmount, begin,
+    kernel_lacks, mount, remount, replace, split_options, unmount,
 };
 pub use outlive::handover::{Passed, Paused, SavedMount, requeue};
 pub use outlive::{HeldRequests, InheritedMount, MountState, OldTables};

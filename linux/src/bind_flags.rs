@@ -16,9 +16,17 @@ const OPTIONS: [(&str, u64, u64); 16] = [
     ("dev", libc::MOUNT_ATTR_NODEV, 0),
     ("noexec", libc::MOUNT_ATTR_NOEXEC, libc::MOUNT_ATTR_NOEXEC),
     ("exec", libc::MOUNT_ATTR_NOEXEC, 0),
-    ("nodiratime", libc::MOUNT_ATTR_NODIRATIME, libc::MOUNT_ATTR_NODIRATIME),
+    (
+        "nodiratime",
+        libc::MOUNT_ATTR_NODIRATIME,
+        libc::MOUNT_ATTR_NODIRATIME,
+    ),
     ("diratime", libc::MOUNT_ATTR_NODIRATIME, 0),
-    ("nosymfollow", libc::MOUNT_ATTR_NOSYMFOLLOW, libc::MOUNT_ATTR_NOSYMFOLLOW),
+    (
+        "nosymfollow",
+        libc::MOUNT_ATTR_NOSYMFOLLOW,
+        libc::MOUNT_ATTR_NOSYMFOLLOW,
+    ),
     ("symfollow", libc::MOUNT_ATTR_NOSYMFOLLOW, 0),
     ("noatime", ATIME, libc::MOUNT_ATTR_NOATIME),
     ("strictatime", ATIME, libc::MOUNT_ATTR_STRICTATIME),
@@ -36,9 +44,12 @@ pub fn options() -> [&'static str; OPTIONS.len()] {
 pub struct Flags(u64);
 
 impl Flags {
-    /// The flags that some mount options give. Later options win, and those that a bind cannot have do nothing.
+    /// The flags that some mount options give. Later options win, and those that a bind cannot have
+    /// do nothing.
     pub fn among(options: impl IntoIterator<Item: AsRef<str>>) -> Flags {
-        let known = options.into_iter().filter_map(|option| OPTIONS.iter().find(|(name, ..)| *name == option.as_ref()));
+        let known = options
+            .into_iter()
+            .filter_map(|option| OPTIONS.iter().find(|(name, ..)| *name == option.as_ref()));
         Flags(known.fold(0, |flags, (_, decided, set)| flags & !decided | set))
     }
 
@@ -50,11 +61,29 @@ impl Flags {
     /// Gives them to one mount. `propagation` is a flag such as `MS_PRIVATE`, or 0 for no change.
     pub fn apply(self, mount: &OwnedFd, propagation: u64) -> io::Result<()> {
         let all = OPTIONS.iter().fold(0, |all, (_, decided, _)| all | decided);
-        let change = libc::mount_attr { attr_set: self.0, attr_clr: all, propagation, userns_fd: 0 };
+        let change = libc::mount_attr {
+            attr_set: self.0,
+            attr_clr: all,
+            propagation,
+            userns_fd: 0,
+        };
         let (fd, size) = (mount.as_raw_fd(), size_of_val(&change));
-        // SAFETY: the kernel only reads the empty path and `size` bytes of `change`, which outlive the call.
-        let result =
-            unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), libc::AT_EMPTY_PATH, &raw const change, size) };
-        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+        // SAFETY: the kernel only reads the empty path and `size` bytes of `change`, which outlive
+        // the call.
+        let result = unsafe {
+            libc::syscall(
+                libc::SYS_mount_setattr,
+                fd,
+                c"".as_ptr(),
+                libc::AT_EMPTY_PATH,
+                &raw const change,
+                size,
+            )
+        };
+        if result == 0 {
+            Ok(())
+        } else {
+            Err(io::Error::last_os_error())
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! `linux`: the interfaces of the kernel that several crates use. It knows no other crate of Pulsar.
+//! `linux`: the interfaces of the kernel that several crates use. It knows no other crate of
+//! Pulsar.
 //!
 //! All errors are those of the system calls.
 
@@ -46,7 +47,9 @@ fn version_in(release: &str) -> Option<(u32, u32)> {
 
 /// The size of the kernel's pages. On arm64 it can be 16 or 64 KiB.
 pub fn page_bytes() -> u64 {
-    let bytes = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).ok().flatten();
+    let bytes = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE)
+        .ok()
+        .flatten();
     bytes.expect("the kernel tells each process its page size") as u64
 }
 
@@ -60,6 +63,9 @@ mod tests {
     #[test]
     fn a_release_begins_with_its_version() {
         let releases = ["6.18.44-x", "5.14.0-427.el9", "7.0\n", "strange"];
-        assert_eq!(releases.map(super::version_in), [Some((6, 18)), Some((5, 14)), Some((7, 0)), None]);
+        assert_eq!(
+            releases.map(super::version_in),
+            [Some((6, 18)), Some((5, 14)), Some((7, 0)), None]
+        );
     }
 }

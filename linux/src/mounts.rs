@@ -6,9 +6,11 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// The types of Pulsar's mounts: with a device number of the file system's own, and with one that the kernel chose.
+/// The types of Pulsar's mounts: with a device number of the file system's own, and with one that
+/// the kernel chose.
 pub const MOUNT_TYPES: [&str; 2] = ["fuseblk.pulsarfs", "fuse.pulsarfs"];
-/// May come before the file system's name in the source of a mount. `df -l` takes a mount for remote if its source has a colon.
+/// May come before the file system's name in the source of a mount. `df -l` takes a mount for
+/// remote if its source has a colon.
 pub const SOURCE_PREFIX: &str = "pulsar:";
 
 /// A line of the table.
@@ -39,19 +41,46 @@ impl Mounted {
     pub fn parse(line: &[u8]) -> Option<Mounted> {
         let mut words = line.split(|byte| *byte == b' ');
         let mut text = || str::from_utf8(words.next()?).ok();
-        let (ids, device) = ((text()?.parse().ok()?, text()?.parse().ok()?), Device::parse(text()?)?);
+        let (ids, device) = (
+            (text()?.parse().ok()?, text()?.parse().ok()?),
+            Device::parse(text()?)?,
+        );
         let mut path = || Some(PathBuf::from(OsString::from_vec(unescape(words.next()?))));
         let (root, dir) = (path()?, path()?);
         let mut words = words.map(|word| String::from_utf8_lossy(&unescape(word)).into_owned());
         let own = words.next()?;
         let tags: Vec<_> = words.by_ref().take_while(|word| word != "-").collect();
-        let group = |kind: &str| tags.iter().find_map(|tag| tag.strip_prefix(kind)?.parse().ok());
+        let group = |kind: &str| {
+            tags.iter()
+                .find_map(|tag| tag.strip_prefix(kind)?.parse().ok())
+        };
         let (fs_type, source, common) = (words.next()?, words.next()?, words.next()?);
-        // The kernel shows some flags for the mount, and some for its file system. It has no word for `strictatime`.
-        let common = common.split(',').filter(|flag| ["ro", "lazytime"].contains(flag));
-        let strict = own.split(',').all(|flag| !["relatime", "noatime"].contains(&flag)).then_some("strictatime");
-        let flags = own.split(',').chain(common).chain(strict).map(String::from).collect();
-        Some(Mounted { ids, device, root, dir, fs_type, source, flags, shared: group("shared:"), master: group("master:") })
+        // The kernel shows some flags for the mount, and some for its file system. It has no word
+        // for `strictatime`.
+        let common = common
+            .split(',')
+            .filter(|flag| ["ro", "lazytime"].contains(flag));
+        let strict = own
+            .split(',')
+            .all(|flag| !["relatime", "noatime"].contains(&flag))
+            .then_some("strictatime");
+        let flags = own
+            .split(',')
+            .chain(common)
+            .chain(strict)
+            .map(String::from)
+            .collect();
+        Some(Mounted {
+            ids,
+            device,
+            root,
+            dir,
+            fs_type,
+            source,
+            flags,
+            shared: group("shared:"),
+            master: group("master:"),
+        })
     }
 
     /// Whether it is a mount of Pulsar.
@@ -61,7 +90,9 @@ impl Mounted {
 
     /// The file system or the snapshot that a mount of Pulsar shows.
     pub fn name(&self) -> &str {
-        self.source.strip_prefix(SOURCE_PREFIX).unwrap_or(&self.source)
+        self.source
+            .strip_prefix(SOURCE_PREFIX)
+            .unwrap_or(&self.source)
     }
 
     /// Whether it has a flag.
@@ -75,9 +106,15 @@ fn unescape(word: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(word.len());
     let mut rest = word;
     while let Some((&byte, tail)) = rest.split_first() {
-        let octal = tail.get(..3).filter(|d| byte == b'\\' && d.iter().all(|c| (b'0'..=b'7').contains(c)));
+        let octal = tail
+            .get(..3)
+            .filter(|d| byte == b'\\' && d.iter().all(|c| (b'0'..=b'7').contains(c)));
         if let Some(digits) = octal {
-            out.push(digits.iter().fold(0u8, |n, d| n.wrapping_mul(8).wrapping_add(d - b'0')));
+            out.push(
+                digits
+                    .iter()
+                    .fold(0u8, |n, d| n.wrapping_mul(8).wrapping_add(d - b'0')),
+            );
             rest = tail.get(3..).unwrap_or_default();
         } else {
             out.push(byte);
@@ -87,9 +124,13 @@ fn unescape(word: &[u8]) -> Vec<u8> {
     out
 }
 
-/// All mounts that a process or a thread sees, in the order in which they were made. `process` is its name in `/proc`.
+/// All mounts that a process or a thread sees, in the order in which they were made. `process` is
+/// its name in `/proc`.
 pub fn of(process: impl std::fmt::Display) -> io::Result<Vec<Mounted>> {
-    Ok(std::fs::read(format!("/proc/{process}/mountinfo"))?.split(|byte| *byte == b'\n').filter_map(Mounted::parse).collect())
+    Ok(std::fs::read(format!("/proc/{process}/mountinfo"))?
+        .split(|byte| *byte == b'\n')
+        .filter_map(Mounted::parse)
+        .collect())
 }
 
 /// The mounts of this thread, which may have entered another namespace than its process.
@@ -100,7 +141,10 @@ pub fn all() -> io::Result<Vec<Mounted>> {
 /// The mount that a path leads to. It has none of the others on that directory mounted on it.
 pub fn visible(mut mounts: Vec<Mounted>, dir: &Path) -> Option<Mounted> {
     mounts.retain(|mount| mount.dir == dir);
-    mounts.iter().find(|mount| mounts.iter().all(|other| other.ids.1 != mount.ids.0)).cloned()
+    mounts
+        .iter()
+        .find(|mount| mounts.iter().all(|other| other.ids.1 != mount.ids.0))
+        .cloned()
 }
 
 /// The path by which the table knows a mount point.
@@ -120,22 +164,43 @@ mod tests {
     fn mountinfo_is_parsed() {
         let line = br"36 35 0:98 / /mnt/a\040b rw,noatime shared:1 master:2 - fuse.pulsarfs data rw,user_id=0";
         let m = Mounted::parse(line).unwrap();
-        assert_eq!((m.device, m.dir.to_str(), m.name(), m.is_pulsar()), (Device(0, 98), Some("/mnt/a b"), "data", true));
+        assert_eq!(
+            (m.device, m.dir.to_str(), m.name(), m.is_pulsar()),
+            (Device(0, 98), Some("/mnt/a b"), "data", true)
+        );
         assert_eq!((m.shared, m.master), (Some(1), Some(2)));
-        assert_eq!(Mounted::parse(b"2 1 0:9 /root /m rw - t pulsar:data rw").unwrap().name(), "data");
+        assert_eq!(
+            Mounted::parse(b"2 1 0:9 /root /m rw - t pulsar:data rw")
+                .unwrap()
+                .name(),
+            "data"
+        );
         assert!(Mounted::parse(b"").is_none());
     }
 
     #[test]
     fn only_flags_make_a_mount_mapped() {
-        let lines = ["1 2 7:9 /root /a rw,idmapped - t s rw", "3 2 7:8 /root idmapped rw - t s rw"];
-        assert_eq!(lines.map(|line| Mounted::parse(line.as_bytes()).unwrap().has("idmapped")), [true, false]);
+        let lines = [
+            "1 2 7:9 /root /a rw,idmapped - t s rw",
+            "3 2 7:8 /root idmapped rw - t s rw",
+        ];
+        assert_eq!(
+            lines.map(|line| Mounted::parse(line.as_bytes()).unwrap().has("idmapped")),
+            [true, false]
+        );
     }
 
     #[test]
     fn the_topmost_mount_is_found() {
-        let lines = ["31 1 0:8 / /a rw shared:1 - t s rw", "30 31 0:7 / /a rw - t s rw", "32 30 0:9 / /a/b rw - t s rw"];
+        let lines = [
+            "31 1 0:8 / /a rw shared:1 - t s rw",
+            "30 31 0:7 / /a rw - t s rw",
+            "32 30 0:9 / /a/b rw - t s rw",
+        ];
         let mounts = lines.map(|line| Mounted::parse(line.as_bytes()).unwrap());
-        assert_eq!(visible(mounts.into(), Path::new("/a")).unwrap().device, Device(0, 7));
+        assert_eq!(
+            visible(mounts.into(), Path::new("/a")).unwrap().device,
+            Device(0, 7)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the files of threads in `/proc`, as bytes. A program's name need not be UTF-8: the kernel even cuts it inside a character.
+//! Reads the files of threads in `/proc`, as bytes. A program's name need not be UTF-8: the kernel
+//! even cuts it inside a character.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
@@ -24,15 +25,21 @@ pub fn link(thread: u32, file: &str) -> Option<PathBuf> {
 
 /// The user who has made the thread's user namespace.
 pub fn namespace_owner(thread: u32) -> Option<u32> {
-    let (namespace, mut owner) = (std::fs::File::open(format!("/proc/{thread}/ns/user")).ok()?, u32::MAX);
+    let (namespace, mut owner) = (
+        std::fs::File::open(format!("/proc/{thread}/ns/user")).ok()?,
+        u32::MAX,
+    );
     // SAFETY: the kernel writes one user id there.
-    unsafe { ioctl::owner(namespace.as_raw_fd(), &raw mut owner) }.ok().map(|_| owner)
+    unsafe { ioctl::owner(namespace.as_raw_fd(), &raw mut owner) }
+        .ok()
+        .map(|_| owner)
 }
 
 /// Whether a namespace belongs to another user namespace than this process does.
 pub fn has_other_owner(namespace: &std::fs::File) -> io::Result<bool> {
     // SAFETY: the call takes no argument, and returns a new descriptor that nothing else owns.
-    let owner = unsafe { std::fs::File::from_raw_fd(ioctl::user_namespace(namespace.as_raw_fd())?) };
+    let owner =
+        unsafe { std::fs::File::from_raw_fd(ioctl::user_namespace(namespace.as_raw_fd())?) };
     Ok(owner.metadata()?.ino() != std::fs::metadata("/proc/self/ns/user")?.ino())
 }
 
@@ -43,7 +50,10 @@ pub fn name(thread: u32) -> Option<Vec<u8>> {
 
 /// The path of the thread's control group in the unified hierarchy.
 pub fn control_group(thread: u32) -> Option<String> {
-    String::from_utf8_lossy(&read(thread, "cgroup")?).lines().find_map(|line| line.strip_prefix("0::")).map(str::to_owned)
+    String::from_utf8_lossy(&read(thread, "cgroup")?)
+        .lines()
+        .find_map(|line| line.strip_prefix("0::"))
+        .map(str::to_owned)
 }
 
 /// The ids of all processes.
@@ -57,12 +67,16 @@ pub fn descriptors() -> io::Result<Vec<RawFd>> {
 }
 
 fn numbers<T: FromStr>(dir: &str) -> io::Result<Vec<T>> {
-    Ok(std::fs::read_dir(dir)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect())
+    Ok(std::fs::read_dir(dir)?
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .collect())
 }
 
 /// The words of a text that has no name in it.
 pub fn words(text: &[u8]) -> impl Iterator<Item = &str> {
-    text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).map(|word| str::from_utf8(word).unwrap_or_default())
+    text.split(u8::is_ascii_whitespace)
+        .filter(|word| !word.is_empty())
+        .map(|word| str::from_utf8(word).unwrap_or_default())
 }
 
 /// The file `stat`. Reading it waits while the process is in `exec`.
@@ -124,7 +138,11 @@ impl Status {
     /// The words of a field; none if it is missing.
     pub fn field(&self, name: &str) -> impl Iterator<Item = &str> {
         let mut lines = self.0.split(|byte| *byte == b'\n');
-        words(lines.find_map(|line| line.strip_prefix(name.as_bytes())?.strip_prefix(b":")).unwrap_or_default())
+        words(
+            lines
+                .find_map(|line| line.strip_prefix(name.as_bytes())?.strip_prefix(b":"))
+                .unwrap_or_default(),
+        )
     }
 
     /// A word of a field, as a number.
@@ -134,7 +152,10 @@ impl Status {
 
     /// A set of signals or capabilities.
     pub fn mask(&self, name: &str) -> u64 {
-        self.field(name).next().and_then(|mask| u64::from_str_radix(mask, 16).ok()).unwrap_or(0)
+        self.field(name)
+            .next()
+            .and_then(|mask| u64::from_str_radix(mask, 16).ok())
+            .unwrap_or(0)
     }
 }
 
@@ -147,9 +168,15 @@ mod tests {
         let named = std::thread::spawn(|| {
             nix::sys::prctl::set_name(c") \xd1\x80\xd0").unwrap();
             let thread = nix::unistd::gettid().as_raw() as u32;
-            (Status::of(thread).unwrap().number("Uid", 3), Stat::of(thread).map(|stat| stat.parent))
+            (
+                Status::of(thread).unwrap().number("Uid", 3),
+                Stat::of(thread).map(|stat| stat.parent),
+            )
         });
-        let (user, parent) = (nix::unistd::geteuid().as_raw(), nix::unistd::getppid().as_raw() as u32);
+        let (user, parent) = (
+            nix::unistd::geteuid().as_raw(),
+            nix::unistd::getppid().as_raw() as u32,
+        );
         assert_eq!(named.join().unwrap(), (Some(user), Some(parent)));
         assert!(Stat::parse(b"7 (a").is_none());
     }

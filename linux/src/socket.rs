@@ -1,8 +1,11 @@
-//! Passes descriptors through Unix sockets, identifies their peers, and handles socket paths longer than the kernel's limit.
+//! Passes descriptors through Unix sockets, identifies their peers, and handles socket paths longer
+//! than the kernel's limit.
 
 use nix::errno::Errno;
 use nix::libc;
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, getsockopt, recvmsg, sendmsg, sockopt};
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, getsockopt, recvmsg, sendmsg, sockopt,
+};
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -14,18 +17,34 @@ pub fn send(socket: impl AsFd, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::
     let fds: Vec<RawFd> = fd.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&fds)];
     let control: &[ControlMessage<'_>] = if fds.is_empty() { &[] } else { &rights };
-    Ok(sendmsg::<()>(socket.as_fd().as_raw_fd(), &[IoSlice::new(bytes)], control, MsgFlags::MSG_NOSIGNAL, None)?)
+    Ok(sendmsg::<()>(
+        socket.as_fd().as_raw_fd(),
+        &[IoSlice::new(bytes)],
+        control,
+        MsgFlags::MSG_NOSIGNAL,
+        None,
+    )?)
 }
 
 /// Receives bytes. Returns their number, and the descriptors that came with them.
 pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
     let (mut space, mut fds) = (nix::cmsg_space!([RawFd; 4]), Vec::new());
     let mut iov = [IoSliceMut::new(buffer)];
-    let message = recvmsg::<()>(socket.as_fd().as_raw_fd(), &mut iov, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
+    let message = recvmsg::<()>(
+        socket.as_fd().as_raw_fd(),
+        &mut iov,
+        Some(&mut space),
+        MsgFlags::MSG_CMSG_CLOEXEC,
+    )?;
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(received) = control {
-            // SAFETY: the kernel has just made these descriptors for this process, and nothing else owns them.
-            fds.extend(received.into_iter().map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }));
+            // SAFETY: the kernel has just made these descriptors for this process, and nothing else
+            // owns them.
+            fds.extend(
+                received
+                    .into_iter()
+                    .map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }),
+            );
         }
     }
     Ok((message.bytes, fds))
@@ -43,30 +62,48 @@ pub struct Peer {
 impl Peer {
     /// Asks the kernel.
     pub fn of(socket: impl AsFd) -> io::Result<Peer> {
-        let (credentials, mut groups) = (getsockopt(&socket, sockopt::PeerCredentials)?, Vec::<u32>::new());
+        let (credentials, mut groups) = (
+            getsockopt(&socket, sockopt::PeerCredentials)?,
+            Vec::<u32>::new(),
+        );
         loop {
-            let (fd, mut bytes) = (socket.as_fd().as_raw_fd(), size_of_val(&groups[..]) as libc::socklen_t);
+            let (fd, mut bytes) = (
+                socket.as_fd().as_raw_fd(),
+                size_of_val(&groups[..]) as libc::socklen_t,
+            );
             // SAFETY: the kernel writes at most `bytes` into the buffer, which has that size.
             let result = unsafe {
-                libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_PEERGROUPS, groups.as_mut_ptr().cast(), &raw mut bytes)
+                libc::getsockopt(
+                    fd,
+                    libc::SOL_SOCKET,
+                    libc::SO_PEERGROUPS,
+                    groups.as_mut_ptr().cast(),
+                    &raw mut bytes,
+                )
             };
             match Errno::result(result) {
                 // The kernel has told the size, and the groups of a connection never change.
-                Err(Errno::ERANGE) if groups.is_empty() => groups.resize(bytes as usize / size_of::<u32>(), 0),
+                Err(Errno::ERANGE) if groups.is_empty() => {
+                    groups.resize(bytes as usize / size_of::<u32>(), 0)
+                }
                 Err(error) => return Err(error.into()),
                 Ok(_) => break,
             }
         }
         groups.push(credentials.gid());
-        Ok(Peer { uid: credentials.uid(), groups })
+        Ok(Peer {
+            uid: credentials.uid(),
+            groups,
+        })
     }
 }
 
 /// The longest path that fits into a socket address.
 const SOCKET_PATH_MAX: usize = 107;
 
-/// Returns a path of a socket that fits into a socket address. It is the path itself, or one through an open descriptor of its
-/// directory. That descriptor must stay open until the address has been used.
+/// Returns a path of a socket that fits into a socket address. It is the path itself, or one
+/// through an open descriptor of its directory. That descriptor must stay open until the address
+/// has been used.
 pub fn short_path(path: &Path) -> io::Result<(PathBuf, Option<File>)> {
     if path.as_os_str().len() <= SOCKET_PATH_MAX {
         return Ok((path.to_path_buf(), None));
@@ -74,8 +111,13 @@ pub fn short_path(path: &Path) -> io::Result<(PathBuf, Option<File>)> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok((path.to_path_buf(), None));
     };
-    let dir = OpenOptions::new().read(true).custom_flags(libc::O_PATH | libc::O_DIRECTORY).open(dir)?;
-    let short = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name);
+    let dir = OpenOptions::new()
+        .read(true)
+        .custom_flags(libc::O_PATH | libc::O_DIRECTORY)
+        .open(dir)?;
+    let short = Path::new("/proc/self/fd")
+        .join(dir.as_raw_fd().to_string())
+        .join(name);
     Ok((short, Some(dir)))
 }
 
@@ -88,8 +130,19 @@ mod tests {
     #[test]
     fn a_socket_tells_its_peer() {
         use nix::unistd::{getegid, geteuid, getgroups};
-        let groups = getgroups().unwrap().into_iter().chain([getegid()]).map(u32::from).collect();
-        assert_eq!(Peer::of(UnixStream::pair().unwrap().0).unwrap(), Peer { uid: geteuid().as_raw(), groups });
+        let groups = getgroups()
+            .unwrap()
+            .into_iter()
+            .chain([getegid()])
+            .map(u32::from)
+            .collect();
+        assert_eq!(
+            Peer::of(UnixStream::pair().unwrap().0).unwrap(),
+            Peer {
+                uid: geteuid().as_raw(),
+                groups
+            }
+        );
     }
 
     #[test]

@@ -9,10 +9,12 @@ use std::ops::Range;
 
 pub use cluster::ids::REGION_BLOCKS;
 
-/// The version of a block. Versions of one block grow. The high half is the epoch of the write. The low half is a
-/// counter that orders the writes of successive holders of the block's token. It is Lamport's logical clock, and every
-/// token message carries it. 0: never written.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The version of a block. Versions of one block grow. The high half is the epoch of the write. The
+/// low half is a counter that orders the writes of successive holders of the block's token. It is
+/// Lamport's logical clock, and every token message carries it. 0: never written.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Version(pub u128);
 
 impl Version {
@@ -32,9 +34,11 @@ impl Version {
     }
 }
 
-/// The purpose of a block, from its owner's point of view. The tag stores it, so that a collector or a checker can sweep
-/// a disk without following pointers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The purpose of a block, from its owner's point of view. The tag stores it, so that a collector
+/// or a checker can sweep a disk without following pointers.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[repr(u8)]
 pub enum Kind {
     /// Not allocated.
@@ -76,8 +80,9 @@ pub struct Newer {
     pub next: u32,
 }
 
-/// Information that a disk stores about a block besides its contents. Every write supplies it, and every read returns it.
-/// The disk stores a checksum with it, which `mirror` itself computes and verifies.
+/// Information that a disk stores about a block besides its contents. Every write supplies it, and
+/// every read returns it. The disk stores a checksum with it, which `mirror` itself computes and
+/// verifies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Tag {
     /// The purpose; `Free` if the block is not allocated.
@@ -94,7 +99,14 @@ impl Tag {
     /// The tag of block `n` of a run whose first block has this tag.
     #[must_use]
     pub fn nth(self, n: u32) -> Tag {
-        if self.kind == Kind::Free { self } else { Tag { offset: self.offset.wrapping_add(n.into()), ..self } }
+        if self.kind == Kind::Free {
+            self
+        } else {
+            Tag {
+                offset: self.offset.wrapping_add(n.into()),
+                ..self
+            }
+        }
     }
 }
 
@@ -107,7 +119,8 @@ pub struct BlockWrite {
     pub len: u32,
     /// The new tag of the first block.
     pub tag: Tag,
-    /// The new contents, 4096 bytes for each block. `None` if the blocks have none: they are freed, or read as zeros.
+    /// The new contents, 4096 bytes for each block. `None` if the blocks have none: they are freed,
+    /// or read as zeros.
     pub data: Option<Bytes>,
 }
 
@@ -119,7 +132,9 @@ impl BlockWrite {
             block: BlockNo::new(self.block.mirror, self.block.index + blocks.start),
             len: blocks.end - blocks.start,
             tag: self.tag.nth(blocks.start),
-            data: self.data.as_ref().map(|data| data.slice(blocks.start as usize * BLOCK_SIZE..blocks.end as usize * BLOCK_SIZE)),
+            data: self.data.as_ref().map(|data| {
+                data.slice(blocks.start as usize * BLOCK_SIZE..blocks.end as usize * BLOCK_SIZE)
+            }),
         }
     }
 }
@@ -129,8 +144,9 @@ impl BlockWrite {
 pub struct WriteGroup {
     /// The writes. No block occurs twice.
     pub writes: Vec<BlockWrite>,
-    /// The group holds much file data that nothing durable refers to yet. That data may bypass the log where its blocks have no
-    /// contents. Below `Level::SHORTCUTS`, such a group must hold no structures.
+    /// The group holds much file data that nothing durable refers to yet. That data may bypass the
+    /// log where its blocks have no contents. Below `Level::SHORTCUTS`, such a group must hold no
+    /// structures.
     pub fresh_data: bool,
 }
 
@@ -145,7 +161,16 @@ impl WriteGroup {
 
     /// The weight of all writes.
     pub fn weight(&self) -> usize {
-        self.writes.iter().map(|write| if write.data.is_some() { write.len as usize } else { Self::weight_of(write.len) }).sum()
+        self.writes
+            .iter()
+            .map(|write| {
+                if write.data.is_some() {
+                    write.len as usize
+                } else {
+                    Self::weight_of(write.len)
+                }
+            })
+            .sum()
     }
 }
 
@@ -189,7 +214,8 @@ pub struct BlockRead {
     pub version: Version,
 }
 
-/// The free blocks of a region. Bit `i % 64` of word `i / 64` is set if block `i` of the region is free.
+/// The free blocks of a region. Bit `i % 64` of word `i / 64` is set if block `i` of the region is
+/// free.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionFree {
     /// `REGION_BLOCKS / 64` words.
@@ -203,23 +229,33 @@ pub struct Space {
     pub blocks: u64,
     /// Number of free blocks. Only durable allocations count.
     pub free: u64,
-    /// The regions with the most free blocks, in no order: (region, free blocks). At most [`Space::OFFERS_MAX`].
+    /// The regions with the most free blocks, in no order: (region, free blocks). At most
+    /// [`Space::OFFERS_MAX`].
     pub offers: Vec<(u32, u32)>,
 }
 
 impl Space {
-    /// Maximum number of regions that a mirror offers. So a lease costs the same in mirrors of any size.
+    /// Maximum number of regions that a mirror offers. So a lease costs the same in mirrors of any
+    /// size.
     pub const OFFERS_MAX: usize = 256;
 
-    /// Summarises a mirror of `blocks` blocks from the number of free blocks in each of its regions.
+    /// Summarises a mirror of `blocks` blocks from the number of free blocks in each of its
+    /// regions.
     pub fn of(blocks: u32, regions: Vec<u32>) -> Space {
-        let mut offers: Vec<(u32, u32)> = (0..).zip(regions).filter(|(_, free)| *free > 0).collect();
+        let mut offers: Vec<(u32, u32)> =
+            (0..).zip(regions).filter(|(_, free)| *free > 0).collect();
         let free = offers.iter().map(|(_, free)| u64::from(*free)).sum();
         if offers.len() > Self::OFFERS_MAX {
-            offers.select_nth_unstable_by_key(Self::OFFERS_MAX, |(region, free)| (std::cmp::Reverse(*free), *region));
+            offers.select_nth_unstable_by_key(Self::OFFERS_MAX, |(region, free)| {
+                (std::cmp::Reverse(*free), *region)
+            });
             offers.truncate(Self::OFFERS_MAX);
         }
-        Space { blocks: u64::from(blocks), free, offers }
+        Space {
+            blocks: u64::from(blocks),
+            free,
+            offers,
+        }
     }
 }
 
@@ -227,7 +263,10 @@ impl Space {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorError {
     /// No copy that can be reached has the block's newest version intact.
-    #[error("block {block} is damaged on every copy that can be reached; restore it from a backup, or run fsck")]
+    #[error(
+        "block {block} is damaged on every copy that can be reached; restore it from a backup, or \
+         run fsck"
+    )]
     Corrupt {
         /// The damaged block.
         block: BlockNo,
@@ -238,11 +277,12 @@ pub enum MirrorError {
         /// The requested block.
         block: BlockNo,
     },
-    /// The cluster has declared the writer dead. The write may or may not have happened. The caller must not retry it without a
-    /// new token.
+    /// The cluster has declared the writer dead. The write may or may not have happened. The caller
+    /// must not retry it without a new token.
     #[error("this node was cut off from the cluster and lost its right to write")]
     Fenced {
-        /// The counter of the group's versions, or 0 if it was never sent. The blocks' tags tell whether the group has survived.
+        /// The counter of the group's versions, or 0 if it was never sent. The blocks' tags tell
+        /// whether the group has survived.
         counter: u64,
     },
     /// The daemon is stopping.
@@ -252,23 +292,30 @@ pub enum MirrorError {
 
 /// Access to the blocks of all mirrors from one node.
 ///
-/// Calls wait while no in-sync member of a mirror can be reached, and while this node's lease has expired. If an epoch
-/// change or the death of a peer interrupts a request, this layer retries it in the new epoch.
+/// Calls wait while no in-sync member of a mirror can be reached, and while this node's lease has
+/// expired. If an epoch change or the death of a peer interrupts a request, this layer retries it
+/// in the new epoch.
 pub trait Mirrors: Send + Sync + 'static {
-    /// Writes a group to all in-sync and syncing members. Resolves when the group is durable on all of them.
+    /// Writes a group to all in-sync and syncing members. Resolves when the group is durable on all
+    /// of them.
     ///
-    /// The groups that one node submits to one mirror become durable in the order of the calls to `submit`, however the
-    /// futures are polled. So after any crash, the durable groups are a prefix.
+    /// The groups that one node submits to one mirror become durable in the order of the calls to
+    /// `submit`, however the futures are polled. So after any crash, the durable groups are a
+    /// prefix.
     ///
-    /// A version consists of the epoch and a counter from this node's logical clock. The counter is fixed when the group is first
-    /// sent, and the epoch is that of the attempt. Returns the version that was finally used, which all blocks of the
-    /// group share.
-    fn submit(&self, mirror: MirrorId, group: WriteGroup) -> BoxFuture<'static, Result<Version, MirrorError>> {
+    /// A version consists of the epoch and a counter from this node's logical clock. The counter is
+    /// fixed when the group is first sent, and the epoch is that of the attempt. Returns the
+    /// version that was finally used, which all blocks of the group share.
+    fn submit(
+        &self,
+        mirror: MirrorId,
+        group: WriteGroup,
+    ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         self.submit_as(None, mirror, group)
     }
 
-    /// Like `submit`, but fails with `Fenced` if the node is no longer the incarnation `writer`. The layer above may learn of a
-    /// new incarnation later than this one.
+    /// Like `submit`, but fails with `Fenced` if the node is no longer the incarnation `writer`.
+    /// The layer above may learn of a new incarnation later than this one.
     fn submit_as(
         &self,
         writer: Option<Incarnation>,
@@ -276,64 +323,94 @@ pub trait Mirrors: Send + Sync + 'static {
         group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>>;
 
-    /// How far the recent incarnations of a node have got, as far as this node has seen. It knows its own past exactly.
+    /// How far the recent incarnations of a node have got, as far as this node has seen. It knows
+    /// its own past exactly.
     fn completions(&self, _node: NodeId) -> Vec<Completion> {
         Vec::new()
     }
 
-    /// Returns the indexes of the claimed blocks that the disks refuse to overwrite or free: they have another owner, are free,
-    /// or do not exist. The claims must weigh no more than a group, and their blocks' allocation must be durable.
+    /// Returns the indexes of the claimed blocks that the disks refuse to overwrite or free: they
+    /// have another owner, are free, or do not exist. The claims must weigh no more than a group,
+    /// and their blocks' allocation must be durable.
     ///
     /// Fails with `Fenced` if the cluster has declared this node dead since the call.
-    fn refused(&self, mirror: MirrorId, claims: Vec<Ownership>) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>>;
+    fn refused(
+        &self,
+        mirror: MirrorId,
+        claims: Vec<Ownership>,
+    ) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>>;
 
-    /// Reads blocks of any mirrors, in order. Prefers a local copy, and repairs a damaged copy from a good one.
-    fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>>;
+    /// Reads blocks of any mirrors, in order. Prefers a local copy, and repairs a damaged copy from
+    /// a good one.
+    fn read(&self, blocks: Vec<BlockNo>)
+    -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>>;
 
     /// Reads the tags and versions of up to 16,384 blocks from `first` on, without their contents.
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>>;
+    fn tags(
+        &self,
+        first: BlockNo,
+        count: u32,
+    ) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>>;
 
-    /// Lists tracked blocks from `first` on whose counters are above `counter`, for at most one region that has any.
+    /// Lists tracked blocks from `first` on whose counters are above `counter`, for at most one
+    /// region that has any.
     fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, MirrorError>> {
         Box::pin(async move {
-            let all = (first.index..).zip(self.tags(first, REGION_BLOCKS - first.index % REGION_BLOCKS).await?);
+            let all = (first.index..).zip(
+                self.tags(first, REGION_BLOCKS - first.index % REGION_BLOCKS)
+                    .await?,
+            );
             let next = first.index + all.size_hint().0 as u32;
-            let newer = all.filter(|(_, (tag, version))| tag.kind.is_tracked() && version.counter() > counter);
-            Ok(Newer { blocks: newer.map(|(index, (tag, _))| (BlockNo::new(first.mirror, index), tag)).collect(), next })
+            let newer = all
+                .filter(|(_, (tag, version))| tag.kind.is_tracked() && version.counter() > counter);
+            Ok(Newer {
+                blocks: newer
+                    .map(|(index, (tag, _))| (BlockNo::new(first.mirror, index), tag))
+                    .collect(),
+                next,
+            })
         })
     }
 
-    /// Compares the versions of up to 16,384 blocks on all in-sync copies, and brings older copies up to date. Returns whether
-    /// all copies agreed. A block that came back with its old tag has a valid checksum, so no read notices it.
+    /// Compares the versions of up to 16,384 blocks on all in-sync copies, and brings older copies
+    /// up to date. Returns whether all copies agreed. A block that came back with its old tag has a
+    /// valid checksum, so no read notices it.
     fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>>;
 
-    /// Skips the regions from `first` on that are empty on all in-sync copies, at most to the end of the mirror.
+    /// Skips the regions from `first` on that are empty on all in-sync copies, at most to the end
+    /// of the mirror.
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         Box::pin(std::future::ready(first))
     }
 
-    /// Returns the free blocks of a region. A region's number is the index of its first block / `REGION_BLOCKS`. Afterwards
-    /// this node's clock is past the versions with which any node freed these blocks. No token message carries those versions.
-    fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>>;
+    /// Returns the free blocks of a region. A region's number is the index of its first block /
+    /// `REGION_BLOCKS`. Afterwards this node's clock is past the versions with which any node freed
+    /// these blocks. No token message carries those versions.
+    fn region_free(
+        &self,
+        mirror: MirrorId,
+        region: u32,
+    ) -> BoxFuture<'static, Result<RegionFree, MirrorError>>;
 
     /// Returns the space of a mirror, as one of its in-sync copies counts it.
     fn space(&self, mirror: MirrorId) -> BoxFuture<'static, Result<Space, MirrorError>>;
 
-    /// Counts the free blocks of mirrors, with one request to each node. Returns `None` if some count is missing.
+    /// Counts the free blocks of mirrors, with one request to each node. Returns `None` if some
+    /// count is missing.
     fn free_counts(&self, _mirrors: Vec<MirrorId>) -> BoxFuture<'_, Option<Vec<(MirrorId, u64)>>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Advances the node's logical clock to at least `seen`, which comes from a token message, and returns it. Versions
-    /// made from now on are greater than any that the sender had made.
+    /// Advances the node's logical clock to at least `seen`, which comes from a token message, and
+    /// returns it. Versions made from now on are greater than any that the sender had made.
     fn witness(&self, seen: u64) -> u64;
 
     /// The node's logical clock. Every token message must carry it.
     fn clock(&self) -> u64;
 }
 
-/// A disk, or a file used as one, in blocks of 4 KiB. In production it uses `O_DIRECT` and `fdatasync`. In the simulator
-/// it is memory that loses what was not flushed.
+/// A disk, or a file used as one, in blocks of 4 KiB. In production it uses `O_DIRECT` and
+/// `fdatasync`. In the simulator it is memory that loses what was not flushed.
 pub trait BlockDevice: Send + Sync + 'static {
     /// Size in blocks.
     fn blocks(&self) -> u64;
@@ -341,20 +418,23 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// Reads `count` blocks from block `at` on.
     fn read(&self, at: u64, count: usize) -> BoxFuture<'_, io::Result<Bytes>>;
 
-    /// Writes whole blocks from block `at` on, one part after the other. The length of each part is a multiple of 4096.
-    /// The blocks are durable only after `flush`.
+    /// Writes whole blocks from block `at` on, one part after the other. The length of each part is
+    /// a multiple of 4096. The blocks are durable only after `flush`.
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Makes every write that completed before this call durable. After an error any of these writes may be lost. If the disk
-    /// was only full, the caller must write them again. After any other error it must fault the disk and never retry.
+    /// Makes every write that completed before this call durable. After an error any of these
+    /// writes may be lost. If the disk was only full, the caller must write them again. After any
+    /// other error it must fault the disk and never retry.
     fn flush(&self) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Makes blocks read as zeros, if the device can do that without moving data. Returns whether it could.
+    /// Makes blocks read as zeros, if the device can do that without moving data. Returns whether
+    /// it could.
     fn zero_quickly(&self, _at: u64, _count: u64) -> BoxFuture<'_, bool> {
         Box::pin(std::future::ready(false))
     }
 
-    /// Tells the storage that the contents of blocks are useless. Returns false if it does not want to know.
+    /// Tells the storage that the contents of blocks are useless. Returns false if it does not want
+    /// to know.
     fn discard(&self, _at: u64, _count: u64) -> BoxFuture<'_, bool> {
         Box::pin(std::future::ready(false))
     }

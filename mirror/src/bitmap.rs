@@ -1,6 +1,7 @@
 //! The allocated blocks of one disk: one bit for each block, and a count for each region.
 //!
-//! Invariant: the counts match the bits. So a query of the free space need not read the bits, which take 32 MiB for each TiB.
+//! Invariant: the counts match the bits. So a query of the free space need not read the bits, which
+//! take 32 MiB for each TiB.
 
 use crate::api::REGION_BLOCKS;
 use crate::format::{Addr, BITS_PER_BLOCK};
@@ -32,12 +33,18 @@ impl Bitmap {
     /// An empty bitmap of `blocks` blocks.
     pub(crate) fn new(blocks: u64) -> Bitmap {
         let words = vec![0; blocks as usize * WORDS_PER_BLOCK];
-        Bitmap { counts: vec![0; words.len() / WORDS_PER_REGION], words, dirty: BTreeSet::new() }
+        Bitmap {
+            counts: vec![0; words.len() / WORDS_PER_REGION],
+            words,
+            dirty: BTreeSet::new(),
+        }
     }
 
-    /// Decodes stored blocks of the bitmap, each once. It leaves zeros untouched, so that they take no memory.
+    /// Decodes stored blocks of the bitmap, each once. It leaves zeros untouched, so that they take
+    /// no memory.
     pub(crate) fn load(&mut self, first: u64, bytes: &[u8]) {
-        let words = (first as usize * WORDS_PER_BLOCK..).zip(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes));
+        let words = (first as usize * WORDS_PER_BLOCK..)
+            .zip(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes));
         for (at, word) in words.filter(|(_, word)| *word != 0) {
             self.words[at] = word;
             self.counts[at / WORDS_PER_REGION] += word.count_ones();
@@ -45,7 +52,9 @@ impl Bitmap {
     }
 
     pub(crate) fn get(&self, addr: Addr) -> bool {
-        self.words.get(addr as usize / 64).is_some_and(|word| word >> (addr % 64) & 1 != 0)
+        self.words
+            .get(addr as usize / 64)
+            .is_some_and(|word| word >> (addr % 64) & 1 != 0)
     }
 
     pub(crate) fn set(&mut self, addr: Addr, is_allocated: bool) {
@@ -59,7 +68,12 @@ impl Bitmap {
 
     /// Number of allocated blocks in the whole regions of an area.
     pub(crate) fn count(&self, area: Range<Addr>) -> u64 {
-        self.counts.iter().take(region_of(area.end)).skip(region_of(area.start)).map(|count| u64::from(*count)).sum()
+        self.counts
+            .iter()
+            .take(region_of(area.end))
+            .skip(region_of(area.start))
+            .map(|count| u64::from(*count))
+            .sum()
     }
 
     /// Skips the empty regions at the start of an area. Returns the area's end if all are empty.
@@ -80,9 +94,15 @@ impl Bitmap {
     pub(crate) fn take_dirty(&mut self) -> Vec<(u32, Bytes)> {
         let encode = |block: u32| {
             let words = &self.words[block as usize * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK];
-            (block, words.iter().flat_map(|word| word.to_le_bytes()).collect())
+            (
+                block,
+                words.iter().flat_map(|word| word.to_le_bytes()).collect(),
+            )
         };
-        std::mem::take(&mut self.dirty).into_iter().map(encode).collect()
+        std::mem::take(&mut self.dirty)
+            .into_iter()
+            .map(encode)
+            .collect()
     }
 
     /// Free blocks of a region of a copy; a set bit means free. `blocks` is the size of the copy.
@@ -102,12 +122,18 @@ impl Bitmap {
     fn allocated(&self, start: Addr) -> u64 {
         let word = |at: usize| self.words.get(at).copied().unwrap_or(0);
         let (at, shift) = (start as usize / 64, start % 64);
-        if shift == 0 { word(at) } else { word(at) >> shift | word(at + 1) << (64 - shift) }
+        if shift == 0 {
+            word(at)
+        } else {
+            word(at) >> shift | word(at + 1) << (64 - shift)
+        }
     }
 
     /// Number of free blocks in each region of a copy.
     pub(crate) fn free_counts(&self, base: Addr, blocks: u32) -> Vec<u32> {
-        let free = |region: u32| match base.is_multiple_of(REGION_BLOCKS.into()) && region < blocks / REGION_BLOCKS {
+        let free = |region: u32| match base.is_multiple_of(REGION_BLOCKS.into())
+            && region < blocks / REGION_BLOCKS
+        {
             true => REGION_BLOCKS - self.counts[region_of(base) + region as usize],
             false => count_ones(&self.region_free(base, region, blocks)),
         };
@@ -124,14 +150,26 @@ mod tests {
     fn counts_match_the_bits() {
         let (mut bitmap, mut rng) = (Bitmap::new(2), Rng::new(1));
         for _ in 0..100_000 {
-            bitmap.set(u64::from(rng.below(4 * u64::from(REGION_BLOCKS)) as u32), rng.percent(60));
+            bitmap.set(
+                u64::from(rng.below(4 * u64::from(REGION_BLOCKS)) as u32),
+                rng.percent(60),
+            );
         }
-        let stored: Vec<u8> = bitmap.take_dirty().into_iter().flat_map(|(_, bytes)| bytes).collect();
+        let stored: Vec<u8> = bitmap
+            .take_dirty()
+            .into_iter()
+            .flat_map(|(_, bytes)| bytes)
+            .collect();
         let mut loaded = Bitmap::new(2);
         loaded.load(0, &stored);
         for base in [0, 100, REGION_BLOCKS] {
             let blocks: Vec<u32> = (base..base + 40_000).collect();
-            let count = |region: &[u32]| region.iter().filter(|addr| !bitmap.get(u64::from(**addr))).count() as u32;
+            let count = |region: &[u32]| {
+                region
+                    .iter()
+                    .filter(|addr| !bitmap.get(u64::from(**addr)))
+                    .count() as u32
+            };
             let free: Vec<u32> = blocks.chunks(REGION_BLOCKS as usize).map(count).collect();
             assert_eq!(bitmap.free_counts(u64::from(base), 40_000), free);
             assert_eq!(loaded.free_counts(u64::from(base), 40_000), free);

@@ -1,17 +1,21 @@
-//! The write path of one node. It queues groups per mirror and sends each to every copy that takes writes. A group is
-//! complete when all these copies have it.
+//! The write path of one node. It queues groups per mirror and sends each to every copy that takes
+//! writes. A group is complete when all these copies have it.
 //!
 //! Invariants:
-//! - The groups of a mirror are sent to each copy in the order of `submit`, and they complete in that order.
-//! - A group's counter is fixed when the group is first sent, and counters grow in the order of sending. A group's epoch
-//!   is that of the attempt.
+//! - The groups of a mirror are sent to each copy in the order of `submit`, and they complete in
+//!   that order.
+//! - A group's counter is fixed when the group is first sent, and counters grow in the order of
+//!   sending. A group's epoch is that of the attempt.
 //! - In a new epoch, every incomplete group is sent again, to the copies of that epoch.
-//! - After a lost message, nothing more goes to that copy until the groups that it lacks have been sent again, in order. The
-//!   copy's server refuses groups that were already in flight on the next session.
-//! - A group is in flight to a copy at most once in an epoch at any time, so resends cannot pile up.
-//! - A group starts for all copies at once, and only when all their links have space. So a fast copy is never far ahead of a slow
-//!   one, and a recovery has little to exchange.
-//! - The number of bytes in flight per mirror is limited, which bounds the queues of the disks. Further groups wait here, unsent.
+//! - After a lost message, nothing more goes to that copy until the groups that it lacks have been
+//!   sent again, in order. The copy's server refuses groups that were already in flight on the next
+//!   session.
+//! - A group is in flight to a copy at most once in an epoch at any time, so resends cannot pile
+//!   up.
+//! - A group starts for all copies at once, and only when all their links have space. So a fast
+//!   copy is never far ahead of a slow one, and a recovery has little to exchange.
+//! - The number of bytes in flight per mirror is limited, which bounds the queues of the disks.
+//!   Further groups wait here, unsent.
 //!
 //! Excludes: reads, transport, the space in the links (`window`).
 
@@ -23,12 +27,13 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo, DiskId, Epoch, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::VecDeque;
 
-/// Maximum number of bytes in flight per mirror. A single group may exceed it. A hard disk needs one full batch that waits while
-/// it writes another.
+/// Maximum number of bytes in flight per mirror. A single group may exceed it. A hard disk needs
+/// one full batch that waits while it writes another.
 pub(crate) const WINDOW_BYTES: usize = 20 << 20;
 /// Maximum number of groups in flight per mirror.
 pub(crate) const WINDOW_GROUPS: usize = 128;
-/// The lowest counter that clients use. Lower ones are for writes that need no order among themselves.
+/// The lowest counter that clients use. Lower ones are for writes that need no order among
+/// themselves.
 pub(crate) const FIRST_COUNTER: u64 = 1 << 20;
 
 /// A copy that takes writes.
@@ -38,7 +43,8 @@ pub(crate) struct Target {
     pub node: NodeId,
 }
 
-/// Takes space for a number of bytes in the links to all the given copies. Returns false if one of the links has none.
+/// Takes space for a number of bytes in the links to all the given copies. Returns false if one of
+/// the links has none.
 pub(crate) type TakeSpace<'a> = &'a mut dyn FnMut(&[Target], usize) -> bool;
 
 /// The parts of a view that the client needs.
@@ -56,10 +62,23 @@ pub(crate) struct Facts {
 /// Instructions for the shell, which performs them in order.
 #[derive(Debug)]
 pub(crate) enum Output {
-    /// Send a group to a copy, then call `written` or `lost`. The group has got space for `bytes` in the link.
-    Send { target: Target, epoch: Epoch, head: WriteHead, data: Vec<Bytes>, bytes: usize },
+    /// Send a group to a copy, then call `written` or `lost`. The group has got space for `bytes`
+    /// in the link.
+    Send {
+        target: Target,
+        epoch: Epoch,
+        head: WriteHead,
+        data: Vec<Bytes>,
+        bytes: usize,
+    },
     /// Notify a copy that groups are complete.
-    Completed { target: Target, epoch: Epoch, mirror: MirrorId, writer: Writer, upto: u64 },
+    Completed {
+        target: Target,
+        epoch: Epoch,
+        mirror: MirrorId,
+        writer: Writer,
+        upto: u64,
+    },
     /// Report the result of a group to its caller.
     Done(u64, Result<Version, MirrorError>),
 }
@@ -75,7 +94,8 @@ enum Attempt {
 struct Group {
     ticket: u64,
     writes: WriteGroup,
-    /// The digests of the blocks with contents. The group and all later ones wait while this is `None`.
+    /// The digests of the blocks with contents. The group and all later ones wait while this is
+    /// `None`.
     digests: Option<Vec<Digest>>,
     /// The approximate size of its message.
     bytes: usize,
@@ -88,21 +108,55 @@ struct Group {
 
 fn bytes_of(group: &WriteGroup) -> usize {
     let tags = |len: u32| (len as usize * TAG_BYTES).max(BLOCK_SIZE / 8);
-    group.writes.iter().map(|w| if w.data.is_some() { w.len as usize * (tags(1) + BLOCK_SIZE) } else { tags(w.len) }).sum()
+    group
+        .writes
+        .iter()
+        .map(|w| {
+            if w.data.is_some() {
+                w.len as usize * (tags(1) + BLOCK_SIZE)
+            } else {
+                tags(w.len)
+            }
+        })
+        .sum()
 }
 
 impl Group {
-    fn head(&self, mirror: MirrorId, writer: Writer, epoch: Epoch, completed_upto: u64, clock: u64) -> WriteHead {
+    fn head(
+        &self,
+        mirror: MirrorId,
+        writer: Writer,
+        epoch: Epoch,
+        completed_upto: u64,
+        clock: u64,
+    ) -> WriteHead {
         let version = Version::new(epoch, self.counter);
-        let (mut digests, mut slots) = (self.digests.iter().flatten(), Vec::with_capacity(self.writes.weight()));
+        let (mut digests, mut slots) = (
+            self.digests.iter().flatten(),
+            Vec::with_capacity(self.writes.weight()),
+        );
         for w in &self.writes.writes {
             // Each block with contents has a checksum of its own.
             let has_data = w.data.is_some();
             let (count, len) = if has_data { (w.len, 1) } else { (1, w.len) };
             slots.extend((0..count).map(|n| {
                 let (index, tag) = (w.block.index + n, w.tag.nth(n));
-                let checksum = seal(mirror, index, version, &tag, has_data.then(|| digests.next()).flatten());
-                Slot { index, len, tag, version, has_data, lost: false, checksum }
+                let checksum = seal(
+                    mirror,
+                    index,
+                    version,
+                    &tag,
+                    has_data.then(|| digests.next()).flatten(),
+                );
+                Slot {
+                    index,
+                    len,
+                    tag,
+                    version,
+                    has_data,
+                    lost: false,
+                    checksum,
+                }
             }));
         }
         WriteHead {
@@ -118,7 +172,11 @@ impl Group {
     }
 
     fn data(&self) -> Vec<Bytes> {
-        self.writes.writes.iter().filter_map(|w| w.data.clone()).collect()
+        self.writes
+            .writes
+            .iter()
+            .filter_map(|w| w.data.clone())
+            .collect()
     }
 }
 
@@ -162,23 +220,39 @@ impl ClientCore {
         out: &mut Vec<Output>,
     ) {
         if self.facts.writer.is_none() {
-            out.push(Output::Done(ticket, Err(MirrorError::Fenced { counter: 0 })));
+            out.push(Output::Done(
+                ticket,
+                Err(MirrorError::Fenced { counter: 0 }),
+            ));
             return;
         }
         let queue = self.queues.entry(mirror).or_default();
         queue.last_wseq += 1;
         let (wseq, bytes) = (queue.last_wseq, bytes_of(&writes));
-        queue.groups.push_back(Group { ticket, writes, digests, bytes, wseq, counter: 0, waiting: VecMap::new() });
+        queue.groups.push_back(Group {
+            ticket,
+            writes,
+            digests,
+            bytes,
+            wseq,
+            counter: 0,
+            waiting: VecMap::new(),
+        });
     }
 
     /// Adds the digests that a group lacked. The caller must then call `pump`.
     pub(crate) fn hashed(&mut self, mirror: MirrorId, ticket: u64, digests: Vec<Digest>) {
-        if let Some(group) = self.queues.get_mut(&mirror).and_then(|q| q.groups.iter_mut().find(|g| g.ticket == ticket)) {
+        if let Some(group) = self
+            .queues
+            .get_mut(&mirror)
+            .and_then(|q| q.groups.iter_mut().find(|g| g.ticket == ticket))
+        {
             group.digests = Some(digests);
         }
     }
 
-    /// Sends the groups that may be sent. `clock` returns a new, higher counter. `lease` says whether the node lease is valid.
+    /// Sends the groups that may be sent. `clock` returns a new, higher counter. `lease` says
+    /// whether the node lease is valid.
     pub(crate) fn pump(
         &mut self,
         mirror: MirrorId,
@@ -187,9 +261,15 @@ impl ClientCore {
         take_space: TakeSpace<'_>,
         out: &mut Vec<Output>,
     ) {
-        let Some(writer) = self.facts.writer else { return };
-        let Some(targets) = self.facts.mirrors.get(&mirror).filter(|t| !t.is_empty()) else { return };
-        let Some(queue) = self.queues.get_mut(&mirror) else { return };
+        let Some(writer) = self.facts.writer else {
+            return;
+        };
+        let Some(targets) = self.facts.mirrors.get(&mirror).filter(|t| !t.is_empty()) else {
+            return;
+        };
+        let Some(queue) = self.queues.get_mut(&mirror) else {
+            return;
+        };
         if !self.facts.ready || !lease {
             return;
         }
@@ -197,9 +277,12 @@ impl ClientCore {
         for target in targets {
             let lost: Vec<usize> = queue.attempts(target.disk, Attempt::Lost).collect();
             for at in lost {
-                // The copy refuses the groups behind a lost one. The resend waits for these replies, to keep the order.
+                // The copy refuses the groups behind a lost one. The resend waits for these
+                // replies, to keep the order.
                 let is_due = !queue.broken.contains(&target.disk)
-                    && queue.attempts(target.disk, Attempt::InFlight).all(|other| other < at);
+                    && queue
+                        .attempts(target.disk, Attempt::InFlight)
+                        .all(|other| other < at);
                 let group = &mut queue.groups[at];
                 let bytes = group.bytes;
                 if !is_due || !take_space(&[*target], bytes) {
@@ -208,7 +291,13 @@ impl ClientCore {
                 }
                 group.waiting.insert(target.disk, Attempt::InFlight);
                 let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
-                out.push(Output::Send { target: *target, epoch, head, data: group.data(), bytes });
+                out.push(Output::Send {
+                    target: *target,
+                    epoch,
+                    head,
+                    data: group.data(),
+                    bytes,
+                });
             }
         }
         if is_behind {
@@ -216,7 +305,8 @@ impl ClientCore {
         }
         while let Some(group) = queue.groups.get_mut(queue.sent) {
             let bytes = group.bytes;
-            let is_full = queue.sent > 0 && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS);
+            let is_full = queue.sent > 0
+                && (queue.in_flight + bytes > WINDOW_BYTES || queue.sent >= WINDOW_GROUPS);
             if is_full || group.digests.is_none() || !take_space(targets, bytes) {
                 break;
             }
@@ -224,34 +314,57 @@ impl ClientCore {
                 group.counter = clock();
                 self.last_counter = self.last_counter.max(group.counter);
             }
-            group.waiting = targets.iter().map(|t| (t.disk, Attempt::InFlight)).collect();
+            group.waiting = targets
+                .iter()
+                .map(|t| (t.disk, Attempt::InFlight))
+                .collect();
             queue.sent += 1;
             queue.in_flight += bytes;
             queue.announced = queue.completed;
             let group = &queue.groups[queue.sent - 1];
             let head = group.head(mirror, writer, epoch, queue.completed, self.last_counter);
             for (target, head) in targets.iter().zip(std::iter::repeat_n(head, targets.len())) {
-                out.push(Output::Send { target: *target, epoch, head, data: group.data(), bytes });
+                out.push(Output::Send {
+                    target: *target,
+                    epoch,
+                    head,
+                    data: group.data(),
+                    bytes,
+                });
             }
         }
     }
 
     /// Records that a group is durable on a copy.
-    pub(crate) fn written(&mut self, mirror: MirrorId, wseq: u64, disk: DiskId, epoch: Epoch, out: &mut Vec<Output>) {
+    pub(crate) fn written(
+        &mut self,
+        mirror: MirrorId,
+        wseq: u64,
+        disk: DiskId,
+        epoch: Epoch,
+        out: &mut Vec<Output>,
+    ) {
         if epoch != self.facts.epoch {
             return;
         }
-        let Some(queue) = self.queues.get_mut(&mirror) else { return };
+        let Some(queue) = self.queues.get_mut(&mirror) else {
+            return;
+        };
         let sent = queue.sent;
         if let Some(group) = queue.groups.iter_mut().take(sent).find(|g| g.wseq == wseq) {
             group.waiting.remove(&disk);
         }
         while queue.sent > 0 && queue.groups.front().is_some_and(|g| g.waiting.is_empty()) {
-            let Some(group) = queue.groups.pop_front() else { break };
+            let Some(group) = queue.groups.pop_front() else {
+                break;
+            };
             queue.sent -= 1;
             queue.in_flight -= group.bytes;
             queue.completed = group.wseq;
-            out.push(Output::Done(group.ticket, Ok(Version::new(epoch, group.counter))));
+            out.push(Output::Done(
+                group.ticket,
+                Ok(Version::new(epoch, group.counter)),
+            ));
         }
     }
 
@@ -261,7 +374,11 @@ impl ClientCore {
             return;
         }
         if let Some(queue) = self.queues.get_mut(&mirror)
-            && let Some(group) = queue.groups.iter_mut().take(queue.sent).find(|g| g.wseq == wseq)
+            && let Some(group) = queue
+                .groups
+                .iter_mut()
+                .take(queue.sent)
+                .find(|g| g.wseq == wseq)
             && let Some(attempt) = group.waiting.get_mut(&disk)
         {
             *attempt = Attempt::Lost;
@@ -273,15 +390,31 @@ impl ClientCore {
     pub(crate) fn view(&mut self, facts: Facts, out: &mut Vec<Output>) {
         if facts.writer.is_none() || facts.writer != self.facts.writer {
             for queue in std::mem::take(&mut self.queues).into_values() {
-                out.extend(
-                    queue.groups.into_iter().map(|g| Output::Done(g.ticket, Err(MirrorError::Fenced { counter: g.counter }))),
-                );
+                out.extend(queue.groups.into_iter().map(|g| {
+                    Output::Done(g.ticket, Err(MirrorError::Fenced { counter: g.counter }))
+                }));
             }
         }
         // No copy will ever acknowledge the groups of a mirror that no longer exists.
-        for mirror in self.facts.mirrors.keys().filter(|mirror| !facts.mirrors.contains_key(mirror)) {
-            let groups = self.queues.remove(mirror).into_iter().flat_map(|queue| queue.groups);
-            out.extend(groups.map(|g| Output::Done(g.ticket, Err(MirrorError::NoSuchBlock { block: BlockNo::new(*mirror, 0) }))));
+        for mirror in self
+            .facts
+            .mirrors
+            .keys()
+            .filter(|mirror| !facts.mirrors.contains_key(mirror))
+        {
+            let groups = self
+                .queues
+                .remove(mirror)
+                .into_iter()
+                .flat_map(|queue| queue.groups);
+            out.extend(groups.map(|g| {
+                Output::Done(
+                    g.ticket,
+                    Err(MirrorError::NoSuchBlock {
+                        block: BlockNo::new(*mirror, 0),
+                    }),
+                )
+            }));
         }
         if facts.epoch != self.facts.epoch {
             for queue in self.queues.values_mut() {
@@ -301,47 +434,79 @@ impl ClientCore {
 
     /// The number of groups that this incarnation has completed in each mirror.
     pub(crate) fn completed(&self) -> impl Iterator<Item = (MirrorId, u64)> + '_ {
-        self.queues.iter().map(|(mirror, queue)| (*mirror, queue.completed))
+        self.queues
+            .iter()
+            .map(|(mirror, queue)| (*mirror, queue.completed))
     }
 
     /// Mirrors with queued groups.
     pub(crate) fn busy(&self) -> Vec<MirrorId> {
-        self.queues.iter().filter(|(_, q)| !q.groups.is_empty()).map(|(m, _)| *m).collect()
+        self.queues
+            .iter()
+            .filter(|(_, q)| !q.groups.is_empty())
+            .map(|(m, _)| *m)
+            .collect()
     }
 
     /// Whether a mirror has groups, and copies that take them.
     pub(crate) fn has_work(&self, mirror: MirrorId) -> bool {
-        self.queues.get(&mirror).is_some_and(|queue| !queue.groups.is_empty())
-            && self.facts.mirrors.get(&mirror).is_some_and(|targets| !targets.is_empty())
+        self.queues
+            .get(&mirror)
+            .is_some_and(|queue| !queue.groups.is_empty())
+            && self
+                .facts
+                .mirrors
+                .get(&mirror)
+                .is_some_and(|targets| !targets.is_empty())
     }
 
-    /// The bytes that a mirror must send before its next small group. `None` if no small group waits.
+    /// The bytes that a mirror must send before its next small group. `None` if no small group
+    /// waits.
     pub(crate) fn bytes_before_small(&self, mirror: MirrorId) -> Option<usize> {
         let queue = self.queues.get(&mirror)?;
         let unsent = queue.groups.range(queue.sent..).map(|group| group.bytes);
-        let small = unsent.clone().position(|bytes| Size::of(bytes) == Size::Small)?;
+        let small = unsent
+            .clone()
+            .position(|bytes| Size::of(bytes) == Size::Small)?;
         Some(unsent.take(small).sum())
     }
 
     /// Whether `tick` has something to do.
     pub(crate) fn needs_tick(&self) -> bool {
         // A resend may have found the lease expired, and nothing else would try it again.
-        let has_lost = |q: &Queue| q.groups.iter().take(q.sent).any(|g| g.waiting.values().any(|last| *last == Attempt::Lost));
-        self.queues.values().any(|q| q.sent < q.groups.len() || q.announced < q.completed || has_lost(q))
+        let has_lost = |q: &Queue| {
+            q.groups
+                .iter()
+                .take(q.sent)
+                .any(|g| g.waiting.values().any(|last| *last == Attempt::Lost))
+        };
+        self.queues
+            .values()
+            .any(|q| q.sent < q.groups.len() || q.announced < q.completed || has_lost(q))
     }
 
-    /// Lets `pump` resend lost groups. Also notifies the copies of completed groups, unless a later group has done so. The
-    /// shell calls this after a pause.
+    /// Lets `pump` resend lost groups. Also notifies the copies of completed groups, unless a later
+    /// group has done so. The shell calls this after a pause.
     pub(crate) fn tick(&mut self, lease: bool, out: &mut Vec<Output>) {
-        let (Some(writer), true, true) = (self.facts.writer, self.facts.ready, lease) else { return };
+        let (Some(writer), true, true) = (self.facts.writer, self.facts.ready, lease) else {
+            return;
+        };
         let epoch = self.facts.epoch;
         for (mirror, queue) in &mut self.queues {
-            let Some(targets) = self.facts.mirrors.get(mirror) else { continue };
+            let Some(targets) = self.facts.mirrors.get(mirror) else {
+                continue;
+            };
             queue.broken.clear();
             if queue.sent == 0 && queue.announced < queue.completed {
                 queue.announced = queue.completed;
                 let upto = queue.completed;
-                out.extend(targets.iter().map(|t| Output::Completed { target: *t, epoch, mirror: *mirror, writer, upto }));
+                out.extend(targets.iter().map(|t| Output::Completed {
+                    target: *t,
+                    epoch,
+                    mirror: *mirror,
+                    writer,
+                    upto,
+                }));
             }
         }
     }
@@ -349,26 +514,63 @@ impl ClientCore {
     /// Fails all groups with `Shutdown`.
     pub(crate) fn close(&mut self, out: &mut Vec<Output>) {
         for queue in std::mem::take(&mut self.queues).into_values() {
-            out.extend(queue.groups.into_iter().map(|g| Output::Done(g.ticket, Err(MirrorError::Shutdown))));
+            out.extend(
+                queue
+                    .groups
+                    .into_iter()
+                    .map(|g| Output::Done(g.ticket, Err(MirrorError::Shutdown))),
+            );
         }
         self.facts.writer = None;
     }
 
-    /// For each mirror with groups, the copies that its oldest group waits for. `None` if the mirror cannot be used.
+    /// For each mirror with groups, the copies that its oldest group waits for. `None` if the
+    /// mirror cannot be used.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (MirrorId, Option<Vec<DiskId>>)> + '_ {
-        let in_flight = self.queues.values().flat_map(|queue| queue.groups.iter().take(queue.sent));
-        let written: VecSet<DiskId> = in_flight.flat_map(|group| group.waiting.keys().copied()).collect();
-        let busy: VecSet<NodeId> =
-            self.facts.mirrors.values().flatten().filter(|t| written.contains(&t.disk)).map(|t| t.node).collect();
-        self.queues.iter().filter(|_| self.facts.ready).filter_map(move |(mirror, queue)| {
-            let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);
-            let targets = self.facts.mirrors.get(mirror).filter(|targets| !targets.is_empty());
-            // A group that is not sent yet waits for space in the links. If other groups have that space, they show the progress.
-            let is_next = targets.into_iter().flatten().all(|t| t.node == me || !busy.contains(&t.node));
-            let is_awaited =
-                |t: &&Target| if queue.sent > 0 { oldest.waiting.contains_key(&t.disk) } else { is_next && t.node != me };
-            Some((*mirror, targets.map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect())))
-        })
+        let in_flight = self
+            .queues
+            .values()
+            .flat_map(|queue| queue.groups.iter().take(queue.sent));
+        let written: VecSet<DiskId> = in_flight
+            .flat_map(|group| group.waiting.keys().copied())
+            .collect();
+        let busy: VecSet<NodeId> = self
+            .facts
+            .mirrors
+            .values()
+            .flatten()
+            .filter(|t| written.contains(&t.disk))
+            .map(|t| t.node)
+            .collect();
+        self.queues
+            .iter()
+            .filter(|_| self.facts.ready)
+            .filter_map(move |(mirror, queue)| {
+                let (oldest, me) = (queue.groups.front()?, self.facts.writer?.node);
+                let targets = self
+                    .facts
+                    .mirrors
+                    .get(mirror)
+                    .filter(|targets| !targets.is_empty());
+                // A group that is not sent yet waits for space in the links. If other groups have
+                // that space, they show the progress.
+                let is_next = targets
+                    .into_iter()
+                    .flatten()
+                    .all(|t| t.node == me || !busy.contains(&t.node));
+                let is_awaited = |t: &&Target| {
+                    if queue.sent > 0 {
+                        oldest.waiting.contains_key(&t.disk)
+                    } else {
+                        is_next && t.node != me
+                    }
+                };
+                Some((
+                    *mirror,
+                    targets
+                        .map(|targets| targets.iter().filter(is_awaited).map(|t| t.disk).collect()),
+                ))
+            })
     }
 
     /// Number of incomplete groups.
@@ -379,8 +581,15 @@ impl ClientCore {
     #[cfg(test)]
     pub(crate) fn show(&self) -> String {
         let queue = |q: &Queue| {
-            let groups: Vec<_> = q.groups.iter().map(|g| (g.wseq, g.counter, &g.waiting)).collect();
-            format!("sent {} completed {} broken {:?} groups {groups:?}", q.sent, q.completed, q.broken)
+            let groups: Vec<_> = q
+                .groups
+                .iter()
+                .map(|g| (g.wseq, g.counter, &g.waiting))
+                .collect();
+            format!(
+                "sent {} completed {} broken {:?} groups {groups:?}",
+                q.sent, q.completed, q.broken
+            )
         };
         let queues: Vec<_> = self.queues.iter().map(|(m, q)| (m, queue(q))).collect();
         format!("{:?}\n{queues:#?}", self.facts)
@@ -390,11 +599,22 @@ impl ClientCore {
     pub(crate) fn check_invariants(&self) {
         for queue in self.queues.values() {
             assert!(queue.sent <= queue.groups.len());
-            assert_eq!(queue.in_flight, queue.groups.iter().take(queue.sent).map(|group| group.bytes).sum::<usize>());
+            assert_eq!(
+                queue.in_flight,
+                queue
+                    .groups
+                    .iter()
+                    .take(queue.sent)
+                    .map(|group| group.bytes)
+                    .sum::<usize>()
+            );
             let mut last = (queue.completed, 0);
             for (i, group) in queue.groups.iter().enumerate() {
                 assert_eq!(group.wseq, last.0 + 1, "groups are queued in order");
-                assert!(group.counter == 0 || group.counter > last.1, "counters grow in the order of sending");
+                assert!(
+                    group.counter == 0 || group.counter > last.1,
+                    "counters grow in the order of sending"
+                );
                 assert!(i >= queue.sent || group.counter != 0);
                 last = (group.wseq, last.1.max(group.counter));
             }

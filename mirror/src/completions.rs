@@ -1,6 +1,7 @@
 //! Remembers how many groups the recent incarnations of each node have completed. Pure.
 //!
-//! A node whose virtual machine was reverted knows of fewer than its peers do. It must not write its old changes again.
+//! A node whose virtual machine was reverted knows of fewer than its peers do. It must not write
+//! its old changes again.
 
 use crate::api::Completion;
 use crate::message::Writer;
@@ -18,7 +19,11 @@ impl Completions {
             return;
         }
         let lives = self.0.entry(writer.node).or_default();
-        let known = lives.entry(writer.incarnation).or_default().entry(mirror).or_default();
+        let known = lives
+            .entry(writer.incarnation)
+            .or_default()
+            .entry(mirror)
+            .or_default();
         *known = groups.max(*known);
         if lives.len() > INCARNATIONS_MAX {
             let oldest = lives.keys().next().copied();
@@ -29,7 +34,11 @@ impl Completions {
     pub(crate) fn of(&self, node: NodeId) -> Vec<Completion> {
         let mut all = Vec::new();
         for (writer, mirrors) in self.0.get(&node).into_iter().flatten() {
-            all.extend(mirrors.iter().map(|(mirror, groups)| Completion { writer: *writer, mirror: *mirror, groups: *groups }));
+            all.extend(mirrors.iter().map(|(mirror, groups)| Completion {
+                writer: *writer,
+                mirror: *mirror,
+                groups: *groups,
+            }));
         }
         all
     }

@@ -1,7 +1,7 @@
 //! Hashes many blocks side by side, one in each lane of the processor's vectors.
 //!
-//! blake3 fills its lanes with the chunks of one input, and a block has only four. So this module builds the trees of many blocks
-//! at once: four chunks, two parents and a root for each.
+//! blake3 fills its lanes with the chunks of one input, and a block has only four. So this module
+//! builds the trees of many blocks at once: four chunks, two parents and a root for each.
 //!
 //! Invariant: the results equal those of [`digest`].
 
@@ -14,7 +14,16 @@ const LANES: usize = 16;
 /// Fewer blocks are quicker one by one.
 const BLOCKS_MIN: usize = 8;
 /// The constants of blake3's specification.
-const IV: [u32; 8] = [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
+const IV: [u32; 8] = [
+    0x6a09_e667,
+    0xbb67_ae85,
+    0x3c6e_f372,
+    0xa54f_f53a,
+    0x510e_527f,
+    0x9b05_688c,
+    0x1f83_d9ab,
+    0x5be0_cd19,
+];
 const CHUNK_START: u8 = 1;
 const CHUNK_END: u8 = 2;
 const PARENT: u8 = 4;
@@ -39,7 +48,8 @@ pub(crate) fn digests(blocks: &[&[u8]]) -> Vec<Digest> {
 fn roots(platform: Platform, blocks: &[&[u8]]) -> Nodes {
     let chunk = |number: usize| {
         // Spare lanes repeat blocks, because a full vector is quicker than its parts.
-        let inputs: [&[u8; CHUNK_LEN]; LANES] = std::array::from_fn(|lane| &blocks[lane % blocks.len()].as_chunks().0[number]);
+        let inputs: [&[u8; CHUNK_LEN]; LANES] =
+            std::array::from_fn(|lane| &blocks[lane % blocks.len()].as_chunks().0[number]);
         let mut nodes = Nodes::default();
         platform.hash_many(
             &inputs,
@@ -59,10 +69,23 @@ fn roots(platform: Platform, blocks: &[&[u8]]) -> Nodes {
             pair.copy_from_slice([left[lane], right[lane]].as_flattened());
         }
         let mut nodes = Nodes::default();
-        platform.hash_many(&pairs.each_ref(), &IV, 0, IncrementCounter::No, flags, 0, 0, nodes.as_flattened_mut());
+        platform.hash_many(
+            &pairs.each_ref(),
+            &IV,
+            0,
+            IncrementCounter::No,
+            flags,
+            0,
+            0,
+            nodes.as_flattened_mut(),
+        );
         nodes
     };
-    parent(parent(chunk(0), chunk(1), PARENT), parent(chunk(2), chunk(3), PARENT), PARENT | ROOT)
+    parent(
+        parent(chunk(0), chunk(1), PARENT),
+        parent(chunk(2), chunk(3), PARENT),
+        PARENT | ROOT,
+    )
 }
 
 #[cfg(test)]
@@ -73,7 +96,9 @@ mod tests {
     #[test]
     fn many_digests_equal_single_ones() {
         let mut rng = Rng::new(1);
-        let bytes: Vec<u8> = (0..40 * BLOCK_SIZE + 100).map(|_| rng.next_u64() as u8).collect();
+        let bytes: Vec<u8> = (0..40 * BLOCK_SIZE + 100)
+            .map(|_| rng.next_u64() as u8)
+            .collect();
         let blocks: Vec<&[u8]> = bytes.chunks(BLOCK_SIZE).collect();
         let single: Vec<Digest> = blocks.iter().map(|block| digest(block)).collect();
         for count in 0..=blocks.len() {

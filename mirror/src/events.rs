@@ -17,7 +17,8 @@ pub enum MirrorEvent {
         /// A description of the damage.
         what: String,
     },
-    /// Tags of a disk could not be read. Their blocks count as damaged, and are repaired from other copies.
+    /// Tags of a disk could not be read. Their blocks count as damaged, and are repaired from other
+    /// copies.
     TagsLost {
         /// The disk with the unreadable tags.
         disk: DiskId,
@@ -33,7 +34,8 @@ pub enum MirrorEvent {
         /// The inode that owns the block, according to its tag; 0 if the tag is damaged as well.
         owner: u64,
     },
-    /// The disks have refused to overwrite or free blocks, because these do not belong to the writer.
+    /// The disks have refused to overwrite or free blocks, because these do not belong to the
+    /// writer.
     WrongPointer {
         /// The block at which the first wrong pointer points.
         block: BlockNo,
@@ -56,7 +58,8 @@ pub enum MirrorEvent {
         /// The last epoch in whose recovery it took part.
         epoch: Epoch,
     },
-    /// The storage under a disk has run out of space, or has space again. Writes that need space wait.
+    /// The storage under a disk has run out of space, or has space again. Writes that need space
+    /// wait.
     #[serde(rename = "disk_room")]
     DiskSpace {
         /// The affected disk.
@@ -127,8 +130,8 @@ pub struct ScrubReport {
 /// Says how far a resync has got with one copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ResyncProgress {
-    /// Number of blocks that were compared, and copied if they differed. It goes back to 0 only if the copy may have
-    /// missed writes, or if all its sources were away.
+    /// Number of blocks that were compared, and copied if they differed. It goes back to 0 only if
+    /// the copy may have missed writes, or if all its sources were away.
     pub scanned: u64,
     /// Total number of blocks in the copy.
     pub blocks: u64,
@@ -169,7 +172,8 @@ pub struct DiskStatus {
     pub disk: DiskId,
     /// Whether it has failed.
     pub faulted: bool,
-    /// Whether it has stopped responding, or must first respond for a while because it keeps dropping out.
+    /// Whether it has stopped responding, or must first respond for a while because it keeps
+    /// dropping out.
     pub silent: bool,
     /// Whether it works without direct I/O.
     pub buffered: bool,

@@ -10,10 +10,12 @@
 //! ```
 //!
 //! Invariants:
-//! - Everything that is read is checked before it is used in arithmetic. A label's areas must be exactly those that
-//!   follow from its size and log size.
-//! - A tag entry of only zeros means "never written". Any other entry carries a checksum over itself and its place.
-//! - A block's checksum covers contents, place, version and tag. So it reveals misdirected writes, lost writes and flipped bits.
+//! - Everything that is read is checked before it is used in arithmetic. A label's areas must be
+//!   exactly those that follow from its size and log size.
+//! - A tag entry of only zeros means "never written". Any other entry carries a checksum over
+//!   itself and its place.
+//! - A block's checksum covers contents, place, version and tag. So it reveals misdirected writes,
+//!   lost writes and flipped bits.
 //!
 //! Excludes: the order of I/O (`shell::disk`).
 
@@ -30,12 +32,13 @@ pub const LABEL_MAGIC: [u8; 8] = *b"PULSARDK";
 pub const FORMAT_VERSION: u32 = 3;
 /// Format versions that this program reads. docs/format.md describes their differences.
 pub const FORMATS_READ: std::ops::RangeInclusive<u32> = 1..=FORMAT_VERSION;
-/// A feature: the log can have records that share their flush with their contents at home (`log::Record::is_hasty`).
+/// A feature: the log can have records that share their flush with their contents at home
+/// (`log::Record::is_hasty`).
 pub const FEATURE_ONE_FLUSH: u64 = 1;
 /// A feature: tags can have the kinds that snapshots need.
 pub const FEATURE_SNAPSHOTS: u64 = 2;
-/// Known feature bits. Each stands for something on the disk that an older program of the same format version would not
-/// understand. A program refuses a disk with an unknown bit.
+/// Known feature bits. Each stands for something on the disk that an older program of the same
+/// format version would not understand. A program refuses a disk with an unknown bit.
 pub const FEATURES_KNOWN: u64 = FEATURE_ONE_FLUSH | FEATURE_SNAPSHOTS;
 /// The lowest first block of the log.
 pub const LOG_START: u64 = 8;
@@ -86,7 +89,8 @@ pub type Checksum = [u8; 16];
 pub enum OpenError {
     /// Neither copy of the label has the magic number.
     #[error(
-        "not a Pulsar disk (no label found); if it holds no data, use `pulsar disk replace` for a missing disk, or else `pulsar disk add`"
+        "not a Pulsar disk (no label found); if it holds no data, use `pulsar disk replace` for a \
+         missing disk, or else `pulsar disk add`"
     )]
     NotPulsar,
     /// The disk has a label, but both copies of it are damaged.
@@ -121,7 +125,9 @@ pub enum OpenError {
         expected: String,
     },
     /// The disk has fewer blocks than when it was formatted.
-    #[error("the disk has {found} blocks of 4 KiB but was formatted with {expected}; it was cut off")]
+    #[error(
+        "the disk has {found} blocks of 4 KiB but was formatted with {expected}; it was cut off"
+    )]
     Shrunk {
         /// The current number of blocks.
         found: u64,
@@ -166,21 +172,34 @@ impl Geometry {
     /// Returns the areas of a disk of this size, with a log of the default size.
     pub fn for_disk(blocks: u64) -> Option<Geometry> {
         let log_blocks = (blocks / 16).clamp(LOG_BLOCKS_MIN, LOG_BLOCKS_MAX);
-        // The configuration takes its space from the log. So a new disk can replace an older one of the same size.
+        // The configuration takes its space from the log. So a new disk can replace an older one of
+        // the same size.
         let free_space = (log_blocks - LOG_BLOCKS_MIN) / 32;
-        Self::with_log(blocks, LOG_START + free_space, log_blocks - free_space, DATA_BLOCKS_MAX)
+        Self::with_log(
+            blocks,
+            LOG_START + free_space,
+            log_blocks - free_space,
+            DATA_BLOCKS_MAX,
+        )
     }
 
     /// Returns the areas of a disk with a log of the given size; `None` if they do not fit.
     fn with_log(blocks: u64, log_start: u64, log_blocks: u64, data_max: u64) -> Option<Geometry> {
-        let is_log = (LOG_START..LOG_BLOCKS_MAX).contains(&log_start) && (LOG_BLOCKS_MIN..=LOG_BLOCKS_MAX).contains(&log_blocks);
+        let is_log = (LOG_START..LOG_BLOCKS_MAX).contains(&log_start)
+            && (LOG_BLOCKS_MIN..=LOG_BLOCKS_MAX).contains(&log_blocks);
         if blocks < DISK_BLOCKS_MIN || !is_log {
             return None;
         }
         let rest = blocks.checked_sub(log_start)?.checked_sub(log_blocks)?;
-        // 1 data block costs 1 + 1/64 + 1/32768 blocks; the quotient is at most a few blocks too high.
-        let mut data = (rest / 33_281).saturating_mul(32_768).saturating_add((rest % 33_281) * 32_768 / 33_281);
-        let cost = |data: u64| data + data.div_ceil(u64::from(TAGS_PER_BLOCK)) + data.div_ceil(u64::from(BITS_PER_BLOCK));
+        // 1 data block costs 1 + 1/64 + 1/32768 blocks; the quotient is at most a few blocks too
+        // high.
+        let mut data = (rest / 33_281)
+            .saturating_mul(32_768)
+            .saturating_add((rest % 33_281) * 32_768 / 33_281);
+        let cost = |data: u64| {
+            data + data.div_ceil(u64::from(TAGS_PER_BLOCK))
+                + data.div_ceil(u64::from(BITS_PER_BLOCK))
+        };
         while data > 0 && cost(data) > rest {
             data -= 1;
         }
@@ -224,27 +243,35 @@ pub struct Label {
     pub tail_pos: u64,
     /// Sequence number of the record there. If the log is empty, that of the next record.
     pub tail_sequence: u64,
-    /// Checksum of the record before the tail. The chain field of the record at the tail must contain it.
+    /// Checksum of the record before the tail. The chain field of the record at the tail must
+    /// contain it.
     pub tail_chain: Checksum,
     /// At least the highest counter of any version that was written before the tail.
     pub clock: u64,
-    /// The last epoch in whose recovery the disk took part. If the cluster expects a later one, the disk was rolled back to
-    /// an older state. 0 if there was none. Also 0 if the last program that used the disk does not record the epoch.
+    /// The last epoch in whose recovery the disk took part. If the cluster expects a later one, the
+    /// disk was rolled back to an older state. 0 if there was none. Also 0 if the last program that
+    /// used the disk does not record the epoch.
     pub epoch: Epoch,
     /// A digest of the positions of the copies that were in sync in that epoch; 0 if unknown.
     /// Any other copy may also lack older blocks.
     pub copies: u64,
-    /// The number of areas that were cleared. If the cluster has counted more, the disk was rolled back.
+    /// The number of areas that were cleared. If the cluster has counted more, the disk was rolled
+    /// back.
     pub cleared: u64,
-    /// The newest mirror that may have blocks here. A configuration that does not know it is outdated.
+    /// The newest mirror that may have blocks here. A configuration that does not know it is
+    /// outdated.
     pub newest: MirrorId,
     /// When each zone last changed, according to the records before the tail.
     pub zones: Zones,
 }
 
 fn get<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    // Callers pass whole blocks and constant offsets. A short slice gives zeros, which no check accepts.
-    bytes.get(at..at + N).and_then(|s| s.try_into().ok()).unwrap_or([0; N])
+    // Callers pass whole blocks and constant offsets. A short slice gives zeros, which no check
+    // accepts.
+    bytes
+        .get(at..at + N)
+        .and_then(|s| s.try_into().ok())
+        .unwrap_or([0; N])
 }
 
 pub(crate) fn get_u32(bytes: &[u8], at: usize) -> u32 {
@@ -263,17 +290,28 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     bytes[at..at + value.len()].copy_from_slice(value);
 }
 
-/// Stores a version in two words. The first has the low 24 bits of the epoch and the low 40 bits of the counter, as in
-/// formats 1 and 2. The second has the remaining bits of both.
+/// Stores a version in two words. The first has the low 24 bits of the epoch and the low 40 bits of
+/// the counter, as in formats 1 and 2. The second has the remaining bits of both.
 pub(crate) fn put_version(bytes: &mut [u8], at: [usize; 2], version: Version) {
     let (epoch, counter) = (version.epoch().0, version.0 as u64);
-    put(bytes, at[0], &(epoch << 40 | counter << 24 >> 24).to_le_bytes());
-    put(bytes, at[1], &(epoch >> 24 << 24 | counter >> 40).to_le_bytes());
+    put(
+        bytes,
+        at[0],
+        &(epoch << 40 | counter << 24 >> 24).to_le_bytes(),
+    );
+    put(
+        bytes,
+        at[1],
+        &(epoch >> 24 << 24 | counter >> 40).to_le_bytes(),
+    );
 }
 
 pub(crate) fn get_version(bytes: &[u8], at: [usize; 2]) -> Version {
     let [low, high] = at.map(|at| get_u64(bytes, at));
-    Version::new(Epoch(high >> 24 << 24 | low >> 40), high << 40 | low << 24 >> 24)
+    Version::new(
+        Epoch(high >> 24 << 24 | low >> 40),
+        high << 40 | low << 24 >> 24,
+    )
 }
 
 const LABEL_ZONES_AT: usize = 1024;
@@ -340,11 +378,32 @@ impl Label {
             return Err(OpenError::Features { unknown });
         }
         let word = |i: usize| get_u64(b, 48 + 8 * i);
-        let data_max = if word(9) == DATA_BLOCKS_MAX_2 { DATA_BLOCKS_MAX_2 } else { DATA_BLOCKS_MAX };
-        let geometry = Geometry::with_log(word(1), word(2), word(3), data_max).ok_or(OpenError::LabelDamaged)?;
-        let stored = (word(2), word(4), word(5), word(6), word(7), word(8), word(9));
+        let data_max = if word(9) == DATA_BLOCKS_MAX_2 {
+            DATA_BLOCKS_MAX_2
+        } else {
+            DATA_BLOCKS_MAX
+        };
+        let geometry = Geometry::with_log(word(1), word(2), word(3), data_max)
+            .ok_or(OpenError::LabelDamaged)?;
+        let stored = (
+            word(2),
+            word(4),
+            word(5),
+            word(6),
+            word(7),
+            word(8),
+            word(9),
+        );
         let g = &geometry;
-        let made = (g.log_start, g.bitmap_start, g.bitmap_blocks, g.tags_start, g.tags_blocks, g.data_start, g.data_blocks);
+        let made = (
+            g.log_start,
+            g.bitmap_start,
+            g.bitmap_blocks,
+            g.tags_start,
+            g.tags_blocks,
+            g.data_start,
+            g.data_blocks,
+        );
         let label = Label {
             cluster: get(b, 16),
             uuid: get(b, 32),
@@ -378,13 +437,20 @@ impl Label {
 ///
 /// # Errors
 /// `TooSmall` or `Io`.
-pub fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8; 16]) -> BoxFuture<'_, Result<Label, OpenError>> {
+pub fn format_disk(
+    device: &dyn BlockDevice,
+    cluster: [u8; 16],
+    uuid: [u8; 16],
+) -> BoxFuture<'_, Result<Label, OpenError>> {
     Box::pin(async move {
         let blocks = device.blocks();
         let geometry = Geometry::for_disk(blocks).ok_or(OpenError::TooSmall { found: blocks })?;
-        // The label is cleared first, so that a half-formatted disk is not mistaken for a complete one.
+        // The label is cleared first, so that a half-formatted disk is not mistaken for a complete
+        // one.
         let zero = Bytes::from(vec![0; 256 * BLOCK_SIZE]);
-        device.write(0, vec![zero.slice(..LOG_START as usize * BLOCK_SIZE)]).await?;
+        device
+            .write(0, vec![zero.slice(..LOG_START as usize * BLOCK_SIZE)])
+            .await?;
         device.flush().await?;
         for start in (geometry.bitmap_start..geometry.data_start).step_by(CLEAR_BLOCKS as usize) {
             let end = geometry.data_start.min(start + CLEAR_BLOCKS);
@@ -392,12 +458,15 @@ pub fn format_disk(device: &dyn BlockDevice, cluster: [u8; 16], uuid: [u8; 16]) 
                 clear(device, start, end, &zero).await?;
             }
         }
-        // The chain and the disk's identity already exclude records of an old log. Zeros are written to allocate the log's
-        // space in a sparse file. Then a flush after an append need not wait for the file system's own journal.
+        // The chain and the disk's identity already exclude records of an old log. Zeros are
+        // written to allocate the log's space in a sparse file. Then a flush after an append need
+        // not wait for the file system's own journal.
         let mut at = LOG_START;
         while at < geometry.bitmap_start {
             let count = (geometry.bitmap_start - at).min(256);
-            device.write(at, vec![zero.slice(..count as usize * BLOCK_SIZE)]).await?;
+            device
+                .write(at, vec![zero.slice(..count as usize * BLOCK_SIZE)])
+                .await?;
             at += count;
         }
         device.flush().await?;
@@ -430,7 +499,9 @@ async fn clear(device: &dyn BlockDevice, start: u64, end: u64, zero: &Bytes) -> 
         let count = (end - at).min(256) as usize;
         let old = device.read(at, count).await?;
         if old[..] != zero[..old.len()] {
-            device.write(at, vec![zero.slice(..count * BLOCK_SIZE)]).await?;
+            device
+                .write(at, vec![zero.slice(..count * BLOCK_SIZE)])
+                .await?;
         }
         at += count as u64;
     }
@@ -463,23 +534,31 @@ pub fn read_label(device: &dyn BlockDevice) -> BoxFuture<'_, Result<Label, OpenE
             }
             // If a newer program has written one copy, the other one may describe an outdated log.
             (Err(e @ (OpenError::Version { .. } | OpenError::Features { .. })), _)
-            | (_, Err(e @ (OpenError::Version { .. } | OpenError::Features { .. }))) => return Err(e),
+            | (_, Err(e @ (OpenError::Version { .. } | OpenError::Features { .. }))) => {
+                return Err(e);
+            }
             (Ok(label), Err(_)) | (Err(_), Ok(label)) => label,
             (Err(OpenError::NotPulsar), Err(e)) | (Err(e), _) => return Err(e),
         };
         if label.geometry.blocks > device.blocks() {
-            return Err(OpenError::Shrunk { found: device.blocks(), expected: label.geometry.blocks });
+            return Err(OpenError::Shrunk {
+                found: device.blocks(),
+                expected: label.geometry.blocks,
+            });
         }
         Ok(label)
     })
 }
 
-/// Rewrites labels of older formats, so that older programs refuse the disk before it gets anything that they would misread.
-/// After an interruption, the next call finishes the work.
+/// Rewrites labels of older formats, so that older programs refuse the disk before it gets anything
+/// that they would misread. After an interruption, the next call finishes the work.
 pub(crate) async fn upgrade_labels(device: &dyn BlockDevice, label: &Label) -> io::Result<()> {
     // The older copy goes first, so that a torn write never destroys the only current label.
     for at in [(label.generation + 1) % 2, label.generation % 2] {
-        let is_current = device.read(at, 1).await.map(|block| get_u32(&block, 8) == FORMAT_VERSION);
+        let is_current = device
+            .read(at, 1)
+            .await
+            .map(|block| get_u32(&block, 8) == FORMAT_VERSION);
         if matches!(is_current, Ok(false)) {
             device.write_and_flush(at, vec![label.encode()]).await?;
         }
@@ -515,8 +594,8 @@ pub struct TagEntry {
     pub tag: Tag,
     /// Whether the block has contents. Without them it reads as zeros.
     pub has_data: bool,
-    /// Whether the contents of this version are lost, so that the block is damaged. It counts as allocated. If its kind
-    /// is `Free`, the tag is lost as well.
+    /// Whether the contents of this version are lost, so that the block is damaged. It counts as
+    /// allocated. If its kind is `Free`, the tag is lost as well.
     pub lost: bool,
     /// Checksum over contents, place, version and tag; zeros if the contents are lost.
     pub checksum: Checksum,
@@ -578,7 +657,12 @@ impl TagEntry {
         }
         Some(TagEntry {
             version: get_version(b, [16, 48]),
-            tag: Tag { kind: Kind::from_u8(b[44])?, owner: get_u64(b, 24), offset: get_u64(b, 32), birth: get_u32(b, 40) },
+            tag: Tag {
+                kind: Kind::from_u8(b[44])?,
+                owner: get_u64(b, 24),
+                offset: get_u64(b, 32),
+                birth: get_u32(b, 40),
+            },
             has_data: b[45] & 1 != 0,
             lost: b[45] & 2 != 0,
             checksum: get(b, 0),
@@ -586,7 +670,8 @@ impl TagEntry {
     }
 }
 
-/// Digest of a block's contents. It does not depend on place and version, so it is computed once per write.
+/// Digest of a block's contents. It does not depend on place and version, so it is computed once
+/// per write.
 pub type Digest = [u8; 32];
 
 /// Computes the digest of a block's contents.
@@ -594,8 +679,15 @@ pub fn digest(data: &[u8]) -> Digest {
     *blake3::hash(data).as_bytes()
 }
 
-/// Computes a block's checksum from the digest of its contents. `digest` is `None` if the block has no contents.
-pub fn seal(mirror: MirrorId, index: u32, version: Version, tag: &Tag, digest: Option<&Digest>) -> Checksum {
+/// Computes a block's checksum from the digest of its contents. `digest` is `None` if the block has
+/// no contents.
+pub fn seal(
+    mirror: MirrorId,
+    index: u32,
+    version: Version,
+    tag: &Tag,
+    digest: Option<&Digest>,
+) -> Checksum {
     let mut b = [0; 80];
     put(&mut b, 0, &mirror.0.to_le_bytes());
     put(&mut b, 4, &index.to_le_bytes());
@@ -612,7 +704,13 @@ pub fn seal(mirror: MirrorId, index: u32, version: Version, tag: &Tag, digest: O
 }
 
 /// Computes a block's checksum. `data` is `None` if the block has no contents.
-pub fn block_checksum(mirror: MirrorId, index: u32, version: Version, tag: &Tag, data: Option<&[u8]>) -> Checksum {
+pub fn block_checksum(
+    mirror: MirrorId,
+    index: u32,
+    version: Version,
+    tag: &Tag,
+    data: Option<&[u8]>,
+) -> Checksum {
     seal(mirror, index, version, tag, data.map(digest).as_ref())
 }
 
@@ -642,7 +740,10 @@ mod tests {
 
     #[test]
     fn areas_never_overlap() {
-        for blocks in (DISK_BLOCKS_MIN..40_000).step_by(7).chain((1 << 20..1 << 33).step_by(123_456_789)) {
+        for blocks in (DISK_BLOCKS_MIN..40_000)
+            .step_by(7)
+            .chain((1 << 20..1 << 33).step_by(123_456_789))
+        {
             let g = Geometry::for_disk(blocks).unwrap();
             assert_eq!(g.bitmap_start, g.log_start + g.log_blocks);
             assert!(g.data_blocks <= g.bitmap_blocks * u64::from(BITS_PER_BLOCK));
@@ -668,7 +769,16 @@ mod tests {
 
     #[test]
     fn decoding_refuses_a_tail_at_zero() {
-        assert!(matches!(Label::decode(&Label { tail_sequence: 0, ..label() }.encode()), Err(OpenError::LabelDamaged)));
+        assert!(matches!(
+            Label::decode(
+                &Label {
+                    tail_sequence: 0,
+                    ..label()
+                }
+                .encode()
+            ),
+            Err(OpenError::LabelDamaged)
+        ));
     }
 
     #[test]
@@ -680,16 +790,30 @@ mod tests {
             put(&mut block, LABEL_SUM_AT, &sum);
             Label::decode(&block)
         };
-        assert_eq!(with(8, &1u32.to_le_bytes()).unwrap(), label(), "version 1 is read");
-        assert!(matches!(with(8, &4u32.to_le_bytes()), Err(OpenError::Version { found: 4 })));
-        assert!(matches!(with(176, &(1u64 << 63).to_le_bytes()), Err(OpenError::Features { unknown }) if unknown == 1 << 63));
+        assert_eq!(
+            with(8, &1u32.to_le_bytes()).unwrap(),
+            label(),
+            "version 1 is read"
+        );
+        assert!(matches!(
+            with(8, &4u32.to_le_bytes()),
+            Err(OpenError::Version { found: 4 })
+        ));
+        assert!(
+            matches!(with(176, &(1u64 << 63).to_le_bytes()), Err(OpenError::Features { unknown }) if unknown == 1 << 63)
+        );
     }
 
     #[test]
     fn entries_detect_damage_and_misplacement() {
         let e = TagEntry {
             version: Version::new(Epoch(u64::MAX / 7), u64::MAX / 11),
-            tag: Tag { kind: Kind::Data, owner: 1, offset: 2, birth: 3 },
+            tag: Tag {
+                kind: Kind::Data,
+                owner: 1,
+                offset: 2,
+                birth: 3,
+            },
             has_data: true,
             lost: true,
             checksum: [9; 16],
@@ -703,7 +827,10 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(TagEntry::decode(&bad, 12), None);
         }
-        assert_eq!(TagEntry::decode(&[0; TAG_BYTES], 5), Some(TagEntry::default()));
+        assert_eq!(
+            TagEntry::decode(&[0; TAG_BYTES], 5),
+            Some(TagEntry::default())
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -719,17 +846,31 @@ mod tests {
         for first in 1..=FORMAT_VERSION {
             disk.poke(0, in_format(first));
             disk.poke(1, in_format(2));
-            upgrade_labels(&disk, &read_label(&disk).await.unwrap()).await.unwrap();
-            assert!([0, 1].iter().all(|at| disk.peek_durable(*at) == label().encode()));
+            upgrade_labels(&disk, &read_label(&disk).await.unwrap())
+                .await
+                .unwrap();
+            assert!(
+                [0, 1]
+                    .iter()
+                    .all(|at| disk.peek_durable(*at) == label().encode())
+            );
         }
         disk.poke(0, in_format(FORMAT_VERSION + 1));
-        assert!(matches!(read_label(&disk).await, Err(OpenError::Version { .. })));
+        assert!(matches!(
+            read_label(&disk).await,
+            Err(OpenError::Version { .. })
+        ));
     }
 
     #[test]
     fn old_large_disks_keep_their_areas() {
-        let geometry = Geometry::with_log(5 << 30, LOG_START, LOG_BLOCKS_MAX, DATA_BLOCKS_MAX_2).unwrap();
-        let old = Label { geometry, zones: Zones::empty(&geometry), ..label() };
+        let geometry =
+            Geometry::with_log(5 << 30, LOG_START, LOG_BLOCKS_MAX, DATA_BLOCKS_MAX_2).unwrap();
+        let old = Label {
+            geometry,
+            zones: Zones::empty(&geometry),
+            ..label()
+        };
         assert_eq!(Label::decode(&old.encode()).unwrap(), old);
     }
 }

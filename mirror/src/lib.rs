@@ -1,10 +1,12 @@
 //! `mirror`: keeps N copies of every block on N nodes, with a small log per disk.
 //!
-//! A mirror is an array of 4 KiB blocks with one copy on each of its members (areas of disks on different nodes). The
-//! node that holds a block's write token sends each write to all in-sync members itself. A write is acknowledged once it
-//! is durable on every one of them. Each disk keeps a small circular log with group commit, and a tag per block.
+//! A mirror is an array of 4 KiB blocks with one copy on each of its members (areas of disks on
+//! different nodes). The node that holds a block's write token sends each write to all in-sync
+//! members itself. A write is acknowledged once it is durable on every one of them. Each disk keeps
+//! a small circular log with group commit, and a tag per block.
 //!
-//! This layer never interprets a block's contents, and never decides who may write: it fences by epoch only.
+//! This layer never interprets a block's contents, and never decides who may write: it fences by
+//! epoch only.
 //!
 //! [`Mirror`] is one node's part, and [`Mirrors`] is the interface for the layer above.
 
@@ -29,10 +31,12 @@ mod window;
 mod zones;
 
 pub use api::{
-    BlockDevice, BlockRead, BlockWrite, Completion, Kind, MirrorError, Mirrors, Newer, Ownership, REGION_BLOCKS, RegionFree,
-    Space, Tag, Version, WriteGroup,
+    BlockDevice, BlockRead, BlockWrite, Completion, Kind, MirrorError, Mirrors, Newer, Ownership,
+    REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
 };
-pub use events::{CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport};
+pub use events::{
+    CopyStatus, DiskErrors, DiskStatus, MirrorEvent, MirrorStatus, ResyncProgress, ScrubReport,
+};
 pub use format::{OpenError, format_disk};
 pub use shell::backlog::Backlog;
 pub use shell::config_copy;

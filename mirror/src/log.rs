@@ -5,20 +5,24 @@
 //! ```
 //!
 //! Invariants:
-//! - A record is valid only if its checksum, its sequence number and its chain are right. The chain is the checksum of
-//!   the record before it. Every payload block must also match the checksum in its slot.
-//! - `durable`, in each record, is the highest sequence number that was durable when the record was written. An invalid
-//!   record up to that number is damage, and the log continues after it.
-//! - A *hasty* record of the last batch is valid only if its blocks at home match their checksums too.
-//! - Any other invalid record is a torn end. Later records are not part of the log, even if they look intact: the chain
-//!   excludes the remains of an earlier end.
-//! - Records are applied in order. For each block, the last slot marked `applied` wins. So a replay is harmless if the
-//!   tables already contain some of the records.
+//! - A record is valid only if its checksum, its sequence number and its chain are right. The chain
+//!   is the checksum of the record before it. Every payload block must also match the checksum in
+//!   its slot.
+//! - `durable`, in each record, is the highest sequence number that was durable when the record was
+//!   written. An invalid record up to that number is damage, and the log continues after it.
+//! - A *hasty* record of the last batch is valid only if its blocks at home match their checksums
+//!   too.
+//! - Any other invalid record is a torn end. Later records are not part of the log, even if they
+//!   look intact: the chain excludes the remains of an earlier end.
+//! - Records are applied in order. For each block, the last slot marked `applied` wins. So a replay
+//!   is harmless if the tables already contain some of the records.
 //!
 //! Excludes: I/O (`shell::disk`), the meaning of records for other nodes (`replica`).
 
 use crate::api::{Kind, Tag, WriteGroup};
-use crate::format::{Addr, Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version};
+use crate::format::{
+    Addr, Checksum, block_checksum, get_16, get_u32, get_u64, get_version, put, put_version,
+};
 use crate::message::{Slot, Writer};
 use bytes::Bytes;
 use cluster::{BLOCK_SIZE, Epoch, Incarnation, MirrorId, NodeId};
@@ -29,9 +33,11 @@ const FIXED: usize = 128;
 const SLOT: usize = 64;
 pub(crate) const SUM_AT: usize = 104;
 /// Maximum size of `Skipped` in bytes.
-pub(crate) const SKIPPED_MAX: usize = WriteGroup::BLOCKS_MAX * crate::format::TAGS_PER_BLOCK as usize / 8;
+pub(crate) const SKIPPED_MAX: usize =
+    WriteGroup::BLOCKS_MAX * crate::format::TAGS_PER_BLOCK as usize / 8;
 /// Maximum number of blocks in a record.
-pub(crate) const RECORD_BLOCKS_MAX: u64 = head_blocks(WriteGroup::BLOCKS_MAX, SKIPPED_MAX) as u64 + WriteGroup::BLOCKS_MAX as u64;
+pub(crate) const RECORD_BLOCKS_MAX: u64 =
+    head_blocks(WriteGroup::BLOCKS_MAX, SKIPPED_MAX) as u64 + WriteGroup::BLOCKS_MAX as u64;
 const _: () = assert!(crate::format::LOG_BLOCKS_MIN >= 3 * RECORD_BLOCKS_MAX);
 /// Maximum number of blocks that one batch puts into the log.
 pub(crate) const BATCH_BLOCKS_MAX: u64 = 2048;
@@ -44,9 +50,11 @@ pub(crate) enum RecordKind {
     /// A group of writes.
     #[default]
     Write = 1,
-    /// The groups of a mirror that were recorded so far are no longer uncertain. Writer 0 stands for all writers.
+    /// The groups of a mirror that were recorded so far are no longer uncertain. Writer 0 stands
+    /// for all writers.
     Forget = 2,
-    /// Repeats the slots of an uncertain group, without payload, because the group's record is about to be overwritten.
+    /// Repeats the slots of an uncertain group, without payload, because the group's record is
+    /// about to be overwritten.
     Carry = 3,
 }
 
@@ -54,7 +62,8 @@ pub(crate) enum RecordKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogSlot {
     pub slot: Slot,
-    /// Whether the contents are in the record's payload. If not, they are at home, or there are none.
+    /// Whether the contents are in the record's payload. If not, they are at home, or there are
+    /// none.
     pub in_log: bool,
     /// Whether the block took this version. If not, it already had a newer one.
     pub applied: bool,
@@ -67,7 +76,8 @@ pub(crate) struct Record {
     pub sequence: u64,
     /// Everything up to this number was durable before this record was written.
     pub durable: u64,
-    /// Whether no flush came between its contents at home and the record. No later record of its batch changes these blocks.
+    /// Whether no flush came between its contents at home and the record. No later record of its
+    /// batch changes these blocks.
     pub is_hasty: bool,
     pub mirror: MirrorId,
     /// First block of the mirror's copy in the disk's data area.
@@ -83,8 +93,8 @@ pub(crate) struct Record {
     pub skipped: Skipped,
 }
 
-/// The blocks of a record's runs that already had newer versions: one bit for each block of each run, in slot order.
-/// Trailing zeros are left out, so it is empty unless a group is repeated.
+/// The blocks of a record's runs that already had newer versions: one bit for each block of each
+/// run, in slot order. Trailing zeros are left out, so it is empty unless a group is repeated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Skipped(Vec<u8>);
 
@@ -96,7 +106,9 @@ impl Skipped {
     }
 
     fn contains(&self, bit: u32) -> bool {
-        self.0.get(bit as usize / 8).is_some_and(|byte| byte >> (bit % 8) & 1 != 0)
+        self.0
+            .get(bit as usize / 8)
+            .is_some_and(|byte| byte >> (bit % 8) & 1 != 0)
     }
 }
 
@@ -106,20 +118,28 @@ const fn head_blocks(slots: usize, skipped: usize) -> usize {
 }
 
 impl Record {
-    /// The blocks that take a new version: (position of the slot, number of the block within the slot).
+    /// The blocks that take a new version: (position of the slot, number of the block within the
+    /// slot).
     pub(crate) fn applied(&self) -> impl Iterator<Item = (usize, u32)> {
         let mut bits = 0;
-        self.slots.iter().enumerate().flat_map(move |(i, LogSlot { slot, applied, .. })| {
-            let first = bits;
-            bits += if slot.is_run() { slot.len } else { 0 };
-            let takes = move |n: &u32| *applied && !(slot.is_run() && self.skipped.contains(first + n));
-            (0..slot.len).filter(takes).map(move |n| (i, n))
-        })
+        self.slots
+            .iter()
+            .enumerate()
+            .flat_map(move |(i, LogSlot { slot, applied, .. })| {
+                let first = bits;
+                bits += if slot.is_run() { slot.len } else { 0 };
+                let takes =
+                    move |n: &u32| *applied && !(slot.is_run() && self.skipped.contains(first + n));
+                (0..slot.len).filter(takes).map(move |n| (i, n))
+            })
     }
 
     /// The slots whose contents went directly home.
     pub(crate) fn direct(&self) -> impl Iterator<Item = &Slot> {
-        self.slots.iter().filter(|s| s.applied && s.slot.has_data && !s.in_log).map(|s| &s.slot)
+        self.slots
+            .iter()
+            .filter(|s| s.applied && s.slot.has_data && !s.in_log)
+            .map(|s| &s.slot)
     }
 
     /// Number of payload blocks.
@@ -134,7 +154,10 @@ impl Record {
 
     /// Encodes the head. Also returns its checksum, which is the chain of the next record.
     pub(crate) fn encode(&self, uuid: &[u8; 16], chain: &Checksum) -> (Bytes, Checksum) {
-        assert!(self.slots.len() <= WriteGroup::BLOCKS_MAX, "a replay would take this record for the end of the log");
+        assert!(
+            self.slots.len() <= WriteGroup::BLOCKS_MAX,
+            "a replay would take this record for the end of the log"
+        );
         let mut b = vec![0; head_blocks(self.slots.len(), self.skipped.0.len()) * BLOCK_SIZE];
         put(&mut b, 0, &MAGIC.to_le_bytes());
         put(&mut b, 4, &VERSION.to_le_bytes());
@@ -159,8 +182,10 @@ impl Record {
             let at = FIXED + i * SLOT;
             put(&mut b, at, &s.slot.index.to_le_bytes());
             b[at + 4] = s.slot.tag.kind as u8;
-            b[at + 5] =
-                u8::from(s.slot.has_data) | u8::from(s.in_log) << 1 | u8::from(s.applied) << 2 | u8::from(s.slot.lost) << 3;
+            b[at + 5] = u8::from(s.slot.has_data)
+                | u8::from(s.in_log) << 1
+                | u8::from(s.applied) << 2
+                | u8::from(s.slot.lost) << 3;
             put(&mut b, at + 8, &s.slot.tag.birth.to_le_bytes());
             put(&mut b, at + 12, &(s.slot.len - 1).to_le_bytes());
             put(&mut b, at + 16, &s.slot.tag.owner.to_le_bytes());
@@ -173,10 +198,13 @@ impl Record {
         (b.into(), sum)
     }
 
-    /// Returns the number of head blocks and the total number of blocks of a record, given its first block. `None` if no
-    /// record starts with that block.
+    /// Returns the number of head blocks and the total number of blocks of a record, given its
+    /// first block. `None` if no record starts with that block.
     pub(crate) fn measure(first: &[u8]) -> Option<(usize, usize)> {
-        if first.len() < BLOCK_SIZE || get_u32(first, 0) != MAGIC || first[4..6] != VERSION.to_le_bytes() {
+        if first.len() < BLOCK_SIZE
+            || get_u32(first, 0) != MAGIC
+            || first[4..6] != VERSION.to_le_bytes()
+        {
             return None;
         }
         let [blocks, slots, skipped] = [32, 36, 96].map(|at| get_u32(first, at) as usize);
@@ -187,7 +215,8 @@ impl Record {
         (head <= blocks && blocks <= head + slots).then_some((head, blocks))
     }
 
-    /// Checks and decodes a head, whose length `measure` gives. Returns the record, its chain field and its own checksum.
+    /// Checks and decodes a head, whose length `measure` gives. Returns the record, its chain field
+    /// and its own checksum.
     pub(crate) fn decode(b: &[u8], uuid: &[u8; 16]) -> Option<(Record, Checksum, Checksum)> {
         let (head, blocks) = Self::measure(b)?;
         let b = b.get(..head * BLOCK_SIZE)?;
@@ -232,14 +261,25 @@ impl Record {
             mirror: MirrorId(get_u32(b, 40)),
             base: u64::from(get_u32(b, 60)) << 32 | u64::from(get_u32(b, 44)),
             epoch: Epoch(get_u64(b, 48)),
-            writer: Writer { node: NodeId(get_u32(b, 56)), incarnation: Incarnation(get_u64(b, 64)) },
+            writer: Writer {
+                node: NodeId(get_u32(b, 56)),
+                incarnation: Incarnation(get_u64(b, 64)),
+            },
             wseq: get_u64(b, 72),
             completed_upto: get_u64(b, 80),
             skipped: Skipped(b[FIXED + slots.len() * SLOT..][..get_u32(b, 96) as usize].to_vec()),
             slots,
         };
-        let weight: usize = record.slots.iter().map(|s| WriteGroup::weight_of(s.slot.len)).sum();
-        (record.blocks() == blocks as u64 && weight <= WriteGroup::BLOCKS_MAX).then_some((record, get_16(b, 16), sum))
+        let weight: usize = record
+            .slots
+            .iter()
+            .map(|s| WriteGroup::weight_of(s.slot.len))
+            .sum();
+        (record.blocks() == blocks as u64 && weight <= WriteGroup::BLOCKS_MAX).then_some((
+            record,
+            get_16(b, 16),
+            sum,
+        ))
     }
 
     /// Whether the payload blocks, in slot order, match the checksums in the slots.
@@ -248,14 +288,17 @@ impl Record {
         self.slots.iter().filter(|s| s.in_log).all(|s| {
             let s = &s.slot;
             blocks.next().is_some_and(|data| {
-                s.has_data && block_checksum(self.mirror, s.index, s.version, &s.tag, Some(data)) == s.checksum
+                s.has_data
+                    && block_checksum(self.mirror, s.index, s.version, &s.tag, Some(data))
+                        == s.checksum
             })
         })
     }
 }
 
 pub(crate) fn checksum(head: &[u8], uuid: &[u8; 16]) -> Checksum {
-    // One contiguous buffer: hashing is several times slower if a part ends within one of the hash's chunks.
+    // One contiguous buffer: hashing is several times slower if a part ends within one of the
+    // hash's chunks.
     let mut b = [uuid, head].concat();
     put(&mut b, uuid.len() + SUM_AT, &[0; 16]);
     get_16(blake3::hash(&b).as_bytes(), 0)
@@ -283,7 +326,11 @@ pub(crate) struct Mark {
 impl LogState {
     /// Creates an empty log that continues at `tail`.
     pub(crate) fn new(blocks: u64, tail: Mark) -> Self {
-        LogState { blocks, tail, head: tail }
+        LogState {
+            blocks,
+            tail,
+            head: tail,
+        }
     }
 
     /// Where a replay would begin.
@@ -305,7 +352,8 @@ impl LogState {
         if used == 0 { self.blocks } else { used }
     }
 
-    /// Number of blocks that can be appended. One block always stays free, so that a full log does not look empty.
+    /// Number of blocks that can be appended. One block always stays free, so that a full log does
+    /// not look empty.
     pub(crate) fn free(&self) -> u64 {
         self.blocks - 1 - self.used().min(self.blocks - 1)
     }
@@ -318,18 +366,28 @@ impl LogState {
     /// Appends a record. The caller must have checked that there is space.
     pub(crate) fn append(&mut self, blocks: u64, chain: Checksum) {
         assert!(blocks <= self.free(), "log overrun");
-        self.head = Mark { pos: (self.head.pos + blocks) % self.blocks, sequence: self.head.sequence + 1, chain };
+        self.head = Mark {
+            pos: (self.head.pos + blocks) % self.blocks,
+            sequence: self.head.sequence + 1,
+            chain,
+        };
     }
 
     /// Moves the head past records that cannot be read, to a later one.
     pub(crate) fn skip(&mut self, to: Mark) {
-        assert!(self.head.sequence < to.sequence, "the head only moves forward");
+        assert!(
+            self.head.sequence < to.sequence,
+            "the head only moves forward"
+        );
         self.head = to;
     }
 
     /// Frees the log up to a mark.
     pub(crate) fn release(&mut self, to: Mark) {
-        assert!(self.tail.sequence <= to.sequence && to.sequence <= self.head.sequence, "the tail only moves forward");
+        assert!(
+            self.tail.sequence <= to.sequence && to.sequence <= self.head.sequence,
+            "the tail only moves forward"
+        );
         self.tail = to;
     }
 }
@@ -342,16 +400,36 @@ mod tests {
         let mut slots = Vec::new();
         let mut payload = Vec::new();
         for i in 0..n {
-            let tag = Tag { kind: Kind::Data, owner: 5, offset: u64::from(i), birth: 1 };
+            let tag = Tag {
+                kind: Kind::Data,
+                owner: 5,
+                offset: u64::from(i),
+                birth: 1,
+            };
             let (index, version) = (i * 3, crate::Version::new(Epoch(7), sequence << 39));
             let data = (i % 4 != 3).then(|| vec![i as u8 + 1; BLOCK_SIZE]);
             let checksum = block_checksum(MirrorId(2), index, version, &tag, data.as_deref());
             let len = if data.is_some() { 1 } else { 3 };
-            let slot = Slot { index, len, tag, version, has_data: data.is_some(), lost: i % 5 == 3 && data.is_none(), checksum };
-            slots.push(LogSlot { slot, in_log: data.is_some(), applied: i % 2 == 0 });
+            let slot = Slot {
+                index,
+                len,
+                tag,
+                version,
+                has_data: data.is_some(),
+                lost: i % 5 == 3 && data.is_none(),
+                checksum,
+            };
+            slots.push(LogSlot {
+                slot,
+                in_log: data.is_some(),
+                applied: i % 2 == 0,
+            });
             payload.extend(data.unwrap_or_default());
         }
-        let writer = Writer { node: NodeId(1), incarnation: Incarnation(4) };
+        let writer = Writer {
+            node: NodeId(1),
+            incarnation: Incarnation(4),
+        };
         let record = Record {
             kind: RecordKind::Write,
             sequence,
@@ -375,9 +453,15 @@ mod tests {
         for n in [0, 1, 2, 62, 63, 200, 1024] {
             let (r, payload) = record(12, n);
             let (bytes, sum) = r.encode(&uuid, &[8; 16]);
-            assert_eq!(r.blocks() as usize, (bytes.len() + payload.len()) / BLOCK_SIZE);
+            assert_eq!(
+                r.blocks() as usize,
+                (bytes.len() + payload.len()) / BLOCK_SIZE
+            );
             assert!(r.blocks() <= RECORD_BLOCKS_MAX);
-            assert_eq!(Record::decode(&bytes, &uuid), Some((r.clone(), [8; 16], sum)));
+            assert_eq!(
+                Record::decode(&bytes, &uuid),
+                Some((r.clone(), [8; 16], sum))
+            );
             assert!(r.payload_is_right(&payload));
             assert_eq!(Record::decode(&bytes, &[4; 16]), None);
             for bit in (0..bytes.len() * 8).step_by(37 + n as usize * 11) {
@@ -396,7 +480,11 @@ mod tests {
 
     #[test]
     fn space_accounting_survives_wraparound() {
-        let start = Mark { pos: 90, sequence: 5, chain: [0; 16] };
+        let start = Mark {
+            pos: 90,
+            sequence: 5,
+            chain: [0; 16],
+        };
         let mut log = LogState::new(100, start);
         assert_eq!((log.used(), log.free()), (0, 99));
         let mut marks = Vec::new();

@@ -1,7 +1,9 @@
-//! Messages between clients and disk servers (`Channel::Mirror`). Heads are encoded with `postcard`. Contents of blocks
-//! travel as parts of the message, in the order of the slots that have contents. A part has one block or several.
+//! Messages between clients and disk servers (`Channel::Mirror`). Heads are encoded with
+//! `postcard`. Contents of blocks travel as parts of the message, in the order of the slots that
+//! have contents. A part has one block or several.
 //!
-//! Invariant: the receiver checks counts against limits, and parts against slots, before it uses either.
+//! Invariant: the receiver checks counts against limits, and parts against slots, before it uses
+//! either.
 
 use crate::api::{Kind, Ownership, Space, Tag, Version, WriteGroup};
 use crate::contents::count_blocks;
@@ -12,14 +14,17 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
 /// One incarnation of a node, as the origin of writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub(crate) struct Writer {
     /// The node; 0 if there is no writer (resync, repair).
     pub node: NodeId,
     pub incarnation: Incarnation,
 }
 
-/// A new version of a block or of a run, without its contents. Tag and checksum are those of the first block.
+/// A new version of a block or of a run, without its contents. Tag and checksum are those of the
+/// first block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Slot {
     /// Index of the block in its mirror.
@@ -43,8 +48,21 @@ impl Slot {
 
     /// The block's entry in the tag table.
     pub(crate) fn entry(&self) -> TagEntry {
-        let Slot { version, tag, has_data, lost, checksum, .. } = *self;
-        TagEntry { version, tag, has_data, lost, checksum }
+        let Slot {
+            version,
+            tag,
+            has_data,
+            lost,
+            checksum,
+            ..
+        } = *self;
+        TagEntry {
+            version,
+            tag,
+            has_data,
+            lost,
+            checksum,
+        }
     }
 
     /// The entry of block `n` of a run.
@@ -53,7 +71,11 @@ impl Slot {
             return self.entry();
         }
         let tag = self.tag.nth(n);
-        TagEntry { tag, checksum: seal(mirror, self.index + n, self.version, &tag, None), ..self.entry() }
+        TagEntry {
+            tag,
+            checksum: seal(mirror, self.index + n, self.version, &tag, None),
+            ..self.entry()
+        }
     }
 
     pub(crate) fn is_run(&self) -> bool {
@@ -63,7 +85,11 @@ impl Slot {
     /// Whether the slot is well-formed, and lies within a mirror of `blocks` blocks.
     pub(crate) fn fits(&self, blocks: u32) -> bool {
         let has_shape = self.len == 1 || (self.is_run() && !self.has_data && !self.lost);
-        has_shape && self.index.checked_add(self.len).is_some_and(|end| end <= blocks)
+        has_shape
+            && self
+                .index
+                .checked_add(self.len)
+                .is_some_and(|end| end <= blocks)
     }
 
     /// The blocks of the tag table that the slot changes.
@@ -96,12 +122,14 @@ pub(crate) struct WriteHead {
     pub mirror: MirrorId,
     pub mode: WriteMode,
     pub writer: Writer,
-    /// Number of the group among those of this writer to this mirror, from 1; 0 if there is no writer.
+    /// Number of the group among those of this writer to this mirror, from 1; 0 if there is no
+    /// writer.
     pub wseq: u64,
     /// The writer's groups to this mirror are complete on all members up to this one.
     pub completed_upto: u64,
-    /// The highest counter that the writer has issued; 0 if not given. If a block has a higher one, another writer wrote it
-    /// without this writer's knowledge. That means a bug in the handling of tokens.
+    /// The highest counter that the writer has issued; 0 if not given. If a block has a higher one,
+    /// another writer wrote it without this writer's knowledge. That means a bug in the handling of
+    /// tokens.
     pub clock: u64,
     /// See `WriteGroup::fresh_data`.
     pub fresh_data: bool,
@@ -131,7 +159,8 @@ pub(crate) enum Request {
         mirror: MirrorId,
         /// At most [`READ_BLOCKS_MAX`].
         blocks: Vec<u32>,
-        /// Whether the reply must say which versions are uncertain. That takes time, and only resync and scrub need it.
+        /// Whether the reply must say which versions are uncertain. That takes time, and only
+        /// resync and scrub need it.
         uncertain: bool,
     },
     /// Reads the tags of blocks. Reply: `Tags`.
@@ -141,7 +170,8 @@ pub(crate) enum Request {
         /// At most [`TAGS_MAX`].
         count: u32,
     },
-    /// Finds blocks whose version is of epoch `since` or later, and those with damaged tags. Reply: `Changed`.
+    /// Finds blocks whose version is of epoch `since` or later, and those with damaged tags. Reply:
+    /// `Changed`.
     Changed {
         mirror: MirrorId,
         first: u32,
@@ -159,10 +189,12 @@ pub(crate) enum Request {
         /// The last group of the previous reply.
         after: Option<(Writer, u64)>,
     },
-    /// Asks whether blocks whose tags are damaged have contents with a given digest, or no contents. Reply: `Same`.
+    /// Asks whether blocks whose tags are damaged have contents with a given digest, or no
+    /// contents. Reply: `Same`.
     Same {
         mirror: MirrorId,
-        /// At most [`READ_BLOCKS_MAX`], each with the digest of its contents; `None` for no contents.
+        /// At most [`READ_BLOCKS_MAX`], each with the digest of its contents; `None` for no
+        /// contents.
         blocks: Vec<(u32, Option<Digest>)>,
     },
     /// Exchanges the logical clocks of two nodes. It concerns no disk. Reply: `Clock`.
@@ -172,22 +204,37 @@ pub(crate) enum Request {
     },
     /// Asks how busy the node is. It concerns no disk. Reply: `Activity`.
     Activity,
-    /// Asks for the first block from `first` on whose region is in use, or the size of the mirror. Reply: `Index`.
+    /// Asks for the first block from `first` on whose region is in use, or the size of the mirror.
+    /// Reply: `Index`.
     SkipEmpty { mirror: MirrorId, first: u32 },
     /// Compares claims with the tags. Only a cluster with the safeguards knows it. Reply: `Owners`.
-    Owners { mirror: MirrorId, claims: Vec<Ownership> },
-    /// Waits until the node knows a mirror, its disks carry that configuration, and their labels name their newest mirrors up to
-    /// that one. Only a cluster with revisions knows it. Reply: `Written`.
+    Owners {
+        mirror: MirrorId,
+        claims: Vec<Ownership>,
+    },
+    /// Waits until the node knows a mirror, its disks carry that configuration, and their labels
+    /// name their newest mirrors up to that one. Only a cluster with revisions knows it. Reply:
+    /// `Written`.
     ///
-    /// With a `Cluster::position`, the node first applies its log that far. Reply: `Index`, with the number of those disks.
-    /// Version 0.2.0 sends no position, and ignores it.
-    Knows(MirrorId, #[serde(deserialize_with = "if_present")] Option<u64>),
-    /// Asks whether the disk's storage has space. Only a cluster with revisions knows it. Reply: `Written` or `Refused`.
+    /// With a `Cluster::position`, the node first applies its log that far. Reply: `Index`, with
+    /// the number of those disks. Version 0.2.0 sends no position, and ignores it.
+    Knows(
+        MirrorId,
+        #[serde(deserialize_with = "if_present")] Option<u64>,
+    ),
+    /// Asks whether the disk's storage has space. Only a cluster with revisions knows it. Reply:
+    /// `Written` or `Refused`.
     HasSpace,
-    /// Counts the free blocks of copies on any disks of the node. It needs `Level::SHORTCUTS`. Reply: `Counts`.
+    /// Counts the free blocks of copies on any disks of the node. It needs `Level::SHORTCUTS`.
+    /// Reply: `Counts`.
     CountFree(Vec<(MirrorId, DiskId)>),
-    /// List the tracked blocks from `first` on whose counters are above this one. It needs `Level::SNAPSHOTS`.
-    Newer { mirror: MirrorId, first: u32, counter: u64 },
+    /// List the tracked blocks from `first` on whose counters are above this one. It needs
+    /// `Level::SNAPSHOTS`.
+    Newer {
+        mirror: MirrorId,
+        first: u32,
+        counter: u64,
+    },
 }
 
 /// A block as a server has it. The message's parts hold its contents, if any.
@@ -221,7 +268,10 @@ impl Damage {
     /// Describes a damaged block whose entry in the tag table is intact.
     pub(crate) fn of(entry: &TagEntry) -> Damage {
         // If a lost block has no kind, its tag is lost as well.
-        Damage { version: entry.version, tag: Some(entry.tag).filter(|t| !entry.lost || t.kind != Kind::Free) }
+        Damage {
+            version: entry.version,
+            tag: Some(entry.tag).filter(|t| !entry.lost || t.kind != Kind::Free),
+        }
     }
 
     /// The inode that owns the block; 0 if unknown.
@@ -261,8 +311,8 @@ pub(crate) enum Reply {
     Free {
         /// One bit per block.
         words: Vec<u64>,
-        /// The server's clock. A node that allocates one of the blocks must write it with a greater version than the
-        /// one that freed it.
+        /// The server's clock. A node that allocates one of the blocks must write it with a greater
+        /// version than the one that freed it.
         clock: u64,
     },
     Space(Space),
@@ -286,8 +336,8 @@ pub(crate) enum Reply {
     },
     /// The disk has failed, does not respond, or is not open here.
     Faulted,
-    /// The server cannot take the request: a place is outside the mirror, a limit is exceeded, or the server is too busy. Or
-    /// the group before the written one is missing.
+    /// The server cannot take the request: a place is outside the mirror, a limit is exceeded, or
+    /// the server is too busy. Or the group before the written one is missing.
     Refused,
     /// A place in a mirror, or a number of disks.
     Index(u32),
@@ -313,8 +363,8 @@ pub(crate) enum Wire {
     Reply {
         /// Number of the request.
         id: u64,
-        /// Epoch of the request. A restarted node uses the same numbers again, and recognises replies to its earlier incarnation
-        /// by their older epoch.
+        /// Epoch of the request. A restarted node uses the same numbers again, and recognises
+        /// replies to its earlier incarnation by their older epoch.
         epoch: Epoch,
         reply: Reply,
     },
@@ -324,32 +374,53 @@ pub(crate) enum Wire {
 pub(crate) const READ_BLOCKS_MAX: usize = 256;
 /// Maximum number of blocks in `Tags` and `Changed`.
 pub(crate) const TAGS_MAX: u32 = 16_384;
-/// An `Uncertain` reply ends after this many bytes of contents. A single group may exceed the limit.
+/// An `Uncertain` reply ends after this many bytes of contents. A single group may exceed the
+/// limit.
 pub(crate) const UNCERTAIN_BYTES: usize = 2 << 20;
-const _: () =
-    assert!(UNCERTAIN_BYTES + (WriteGroup::BLOCKS_MAX + 1) * (BLOCK_SIZE + 128) < cluster::transport::MESSAGE_BYTES_MAX);
+const _: () = assert!(
+    UNCERTAIN_BYTES + (WriteGroup::BLOCKS_MAX + 1) * (BLOCK_SIZE + 128)
+        < cluster::transport::MESSAGE_BYTES_MAX
+);
 
 impl Wire {
     /// Encodes a message.
     pub(crate) fn encode(&self, parts: Vec<Bytes>) -> Message {
-        // Serialising plain enums into a vector cannot fail. If it did, the receiver would refuse the empty head.
-        Message { head: postcard::to_stdvec(self).unwrap_or_default().into(), parts }
+        // Serialising plain enums into a vector cannot fail. If it did, the receiver would refuse
+        // the empty head.
+        Message {
+            head: postcard::to_stdvec(self).unwrap_or_default().into(),
+            parts,
+        }
     }
 
     /// Decodes a message; `None` if it is malformed.
     pub(crate) fn decode(message: &Message) -> Option<Wire> {
         let wire: Wire = postcard::from_bytes(&message.head).ok()?;
-        if message.parts.iter().any(|p| p.is_empty() || !p.len().is_multiple_of(BLOCK_SIZE)) {
+        if message
+            .parts
+            .iter()
+            .any(|p| p.is_empty() || !p.len().is_multiple_of(BLOCK_SIZE))
+        {
             return None;
         }
         let expected = match &wire {
-            Wire::Request { request: Request::Write(head), .. } => head.blocks()?,
-            Wire::Reply { reply: Reply::Blocks(found), .. } => {
-                found.iter().filter(|f| matches!(f, Found::Block { has_data: true, .. })).count()
-            }
-            Wire::Reply { reply: Reply::Uncertain { groups, .. }, .. } => {
-                groups.iter().try_fold(0usize, |n, g| Some(n + g.blocks()?))?
-            }
+            Wire::Request {
+                request: Request::Write(head),
+                ..
+            } => head.blocks()?,
+            Wire::Reply {
+                reply: Reply::Blocks(found),
+                ..
+            } => found
+                .iter()
+                .filter(|f| matches!(f, Found::Block { has_data: true, .. }))
+                .count(),
+            Wire::Reply {
+                reply: Reply::Uncertain { groups, .. },
+                ..
+            } => groups
+                .iter()
+                .try_fold(0usize, |n, g| Some(n + g.blocks()?))?,
             _ => 0,
         };
         (count_blocks(&message.parts) == expected).then_some(wire)
@@ -359,21 +430,31 @@ impl Wire {
 impl WriteHead {
     /// See `WriteGroup::weight`.
     pub(crate) fn weight(&self) -> usize {
-        self.slots.iter().map(|slot| WriteGroup::weight_of(slot.len).max(1)).sum()
+        self.slots
+            .iter()
+            .map(|slot| WriteGroup::weight_of(slot.len).max(1))
+            .sum()
     }
 
     /// Whether a mirror of `blocks` blocks can take the group. No block may occur twice.
     pub(crate) fn fits(&self, blocks: u32) -> bool {
-        if self.weight() > WriteGroup::BLOCKS_MAX || !self.slots.iter().all(|slot| slot.fits(blocks)) {
+        if self.weight() > WriteGroup::BLOCKS_MAX
+            || !self.slots.iter().all(|slot| slot.fits(blocks))
+        {
             return false;
         }
-        let mut places: Vec<(u32, u32)> = self.slots.iter().map(|slot| (slot.index, slot.index + slot.len)).collect();
+        let mut places: Vec<(u32, u32)> = self
+            .slots
+            .iter()
+            .map(|slot| (slot.index, slot.index + slot.len))
+            .collect();
         places.sort_unstable();
         places.windows(2).all(|pair| pair[0].1 <= pair[1].0)
     }
 
     /// Number of blocks that belong to the write; `None` if it has too many slots.
     pub(crate) fn blocks(&self) -> Option<usize> {
-        (self.weight() <= WriteGroup::BLOCKS_MAX).then(|| self.slots.iter().filter(|s| s.has_data).count())
+        (self.weight() <= WriteGroup::BLOCKS_MAX)
+            .then(|| self.slots.iter().filter(|s| s.has_data).count())
     }
 }

@@ -1,5 +1,6 @@
-//! Decides how long a disk stays out after it has answered again. Each dropout stalls the writers until the cluster has noticed
-//! it. So a disk that keeps dropping out must answer for longer each time.
+//! Decides how long a disk stays out after it has answered again. Each dropout stalls the writers
+//! until the cluster has noticed it. So a disk that keeps dropping out must answer for longer each
+//! time.
 
 use cluster::Instant;
 use std::time::Duration;
@@ -18,8 +19,14 @@ pub(crate) struct Probation {
 
 impl Probation {
     pub(crate) fn dropped_out(&mut self, now: Instant) {
-        let is_repeated = self.returned.is_some_and(|returned| now.since(returned) < DELAY_MAX);
-        self.delay = if is_repeated { (2 * self.delay).clamp(DELAY_MIN, DELAY_MAX) } else { Duration::ZERO };
+        let is_repeated = self
+            .returned
+            .is_some_and(|returned| now.since(returned) < DELAY_MAX);
+        self.delay = if is_repeated {
+            (2 * self.delay).clamp(DELAY_MIN, DELAY_MAX)
+        } else {
+            Duration::ZERO
+        };
     }
 
     pub(crate) fn returned(&mut self, now: Instant) {
@@ -45,7 +52,10 @@ mod tests {
             probation.returned(now);
             probation.delay().as_secs() / 60
         };
-        assert_eq!([DELAY_MIN; 9].map(&mut minutes_after), [0, 1, 2, 4, 8, 16, 32, 60, 60]);
+        assert_eq!(
+            [DELAY_MIN; 9].map(&mut minutes_after),
+            [0, 1, 2, 4, 8, 16, 32, 60, 60]
+        );
         assert_eq!(minutes_after(DELAY_MAX), 0);
     }
 }

@@ -1,6 +1,8 @@
-//! Bounds the counters of the tracked blocks in each region of a disk, so that a search for newer ones skips most tags.
+//! Bounds the counters of the tracked blocks in each region of a disk, so that a search for newer
+//! ones skips most tags.
 //!
-//! It lives in memory. After a start, only the disk's clock bounds a region until a search has read its tags.
+//! It lives in memory. After a start, only the disk's clock bounds a region until a search has read
+//! its tags.
 
 use crate::api::REGION_BLOCKS;
 use crate::format::Addr;
@@ -20,7 +22,11 @@ pub(crate) struct Recency {
 
 impl Recency {
     pub(crate) fn new(at_start: u64) -> Recency {
-        Recency { at_start, written: BTreeMap::new(), searched: BTreeMap::new() }
+        Recency {
+            at_start,
+            written: BTreeMap::new(),
+            searched: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn note(&mut self, addr: Addr, counter: u64) {
@@ -35,11 +41,18 @@ impl Recency {
         }
     }
 
-    /// Splits the blocks of the first region off an area, and says whether they may have a counter above this one.
+    /// Splits the blocks of the first region off an area, and says whether they may have a counter
+    /// above this one.
     pub(crate) fn first_of(&self, area: Range<Addr>, counter: u64) -> (Range<Addr>, bool) {
         let region = area.start / REGION;
-        let bounds = [self.searched.get(&region).or(Some(&self.at_start)), self.written.get(&region)];
-        (area.start..area.end.min((region + 1) * REGION), bounds.into_iter().flatten().any(|bound| *bound > counter))
+        let bounds = [
+            self.searched.get(&region).or(Some(&self.at_start)),
+            self.written.get(&region),
+        ];
+        (
+            area.start..area.end.min((region + 1) * REGION),
+            bounds.into_iter().flatten().any(|bound| *bound > counter),
+        )
     }
 }
 
@@ -50,9 +63,15 @@ mod tests {
     #[test]
     fn a_search_hides_no_concurrent_write() {
         let (mut recency, all) = (Recency::new(50), REGION..9 * REGION);
-        assert_eq!([49, 50].map(|counter| recency.first_of(all.clone(), counter).1), [true, false]);
+        assert_eq!(
+            [49, 50].map(|counter| recency.first_of(all.clone(), counter).1),
+            [true, false]
+        );
         recency.learn(REGION..2 * REGION, 7);
-        assert_eq!(recency.first_of(all.clone(), 7), (REGION..2 * REGION, false));
+        assert_eq!(
+            recency.first_of(all.clone(), 7),
+            (REGION..2 * REGION, false)
+        );
         recency.note(REGION + 5, 60);
         recency.learn(REGION..2 * REGION, 7);
         assert!(recency.first_of(all, 59).1);

@@ -1,24 +1,33 @@
-//! State machine of one disk: the version of each block, the place of its contents, and the contents of the log.
+//! State machine of one disk: the version of each block, the place of its contents, and the
+//! contents of the log.
 //!
-//! The shell (`shell::disk`) does the I/O between the steps. For writes the steps are: `missing`, load tag blocks,
-//! `plan`, write home blocks, flush unless the plan is hasty, append records, flush, `commit`. For a checkpoint they are: `checkpoint_begin`,
-//! write, flush, `checkpoint_end`, write the label, flush, `release`.
+//! The shell (`shell::disk`) does the I/O between the steps. For writes the steps are: `missing`,
+//! load tag blocks, `plan`, write home blocks, flush unless the plan is hasty, append records,
+//! flush, `commit`. For a checkpoint they are: `checkpoint_begin`, write, flush, `checkpoint_end`,
+//! write the label, flush, `release`.
 //!
 //! Invariants:
-//! - Everything that is visible (tags, bitmap, overlay) is durable: `commit` runs only after the flush.
-//! - For each block and writer, a write of an earlier group never replaces one of a later group. The counter of a version
-//!   is fixed when its group is first sent. The epoch of a version is the one in which the write was last confirmed.
+//! - Everything that is visible (tags, bitmap, overlay) is durable: `commit` runs only after the
+//!   flush.
+//! - For each block and writer, a write of an earlier group never replaces one of a later group.
+//!   The counter of a version is fixed when its group is first sent. The epoch of a version is the
+//!   one in which the write was last confirmed.
 //! - The counters of successive writers of a block grow (Lamport), so the higher counter wins.
 //!   If the counters are equal, the copy keeps the write of the later epoch.
-//! - While a copy is being synced, writes replace whatever it has of older epochs. Only writes of recovery do not.
-//! - A record stays in the log until its blocks are home and its group is certain or carried forward.
+//! - While a copy is being synced, writes replace whatever it has of older epochs. Only writes of
+//!   recovery do not.
+//! - A record stays in the log until its blocks are home and its group is certain or carried
+//!   forward.
 //!
 //! Excludes: the right to write (`server` fences by epoch), I/O.
 
 use crate::api::{Kind, Version};
 use crate::bitmap::Bitmap;
 use crate::contents::Contents;
-use crate::format::{Addr, Checksum, FEATURE_ONE_FLUSH, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of, tag_bytes_of};
+use crate::format::{
+    Addr, Checksum, FEATURE_ONE_FLUSH, Geometry, Label, TAG_BYTES, TagEntry, Zones, tag_block_of,
+    tag_bytes_of,
+};
 use crate::log::{LogSlot, LogState, Mark, Record, RecordKind, SKIPPED_MAX, Skipped};
 use crate::message::{Damage, Slot, WriteHead, WriteMode, Writer};
 use bytes::Bytes;
@@ -47,7 +56,8 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// Creates a note that groups of a mirror are certain. If `writer` is `None`, it covers all writers.
+    /// Creates a note that groups of a mirror are certain. If `writer` is `None`, it covers all
+    /// writers.
     pub(crate) fn forget(mirror: MirrorId, writer: Option<Writer>, epoch: Epoch) -> Incoming {
         let head = WriteHead {
             mirror,
@@ -59,12 +69,23 @@ impl Incoming {
             fresh_data: false,
             slots: Vec::new(),
         };
-        Incoming { kind: RecordKind::Forget, head, data: Contents::default(), base: 0, epoch, is_syncing: false }
+        Incoming {
+            kind: RecordKind::Forget,
+            head,
+            data: Contents::default(),
+            base: 0,
+            epoch,
+            is_syncing: false,
+        }
     }
 
     /// Maximum number of blocks that it can take in the log.
     pub(crate) fn log_blocks_max(&self) -> u64 {
-        let skipped = if self.has_runs() { SKIPPED_MAX / BLOCK_SIZE } else { 0 };
+        let skipped = if self.has_runs() {
+            SKIPPED_MAX / BLOCK_SIZE
+        } else {
+            0
+        };
         (2 + self.head.slots.len() / 63 + skipped + self.data.count()) as u64
     }
 
@@ -73,22 +94,28 @@ impl Incoming {
         self.kind == RecordKind::Write && self.head.slots.iter().any(Slot::is_run)
     }
 
-    /// Whether a slot's contents may bypass the log. A recovery needs a writer's structures exactly as they were sent.
+    /// Whether a slot's contents may bypass the log. A recovery needs a writer's structures exactly
+    /// as they were sent.
     fn may_bypass(&self, slot: &Slot) -> bool {
         self.head.fresh_data
             && slot.has_data
-            && (matches!(slot.tag.kind, Kind::Data | Kind::Kept) || self.head.mode != WriteMode::Normal)
+            && (matches!(slot.tag.kind, Kind::Data | Kind::Kept)
+                || self.head.mode != WriteMode::Normal)
     }
 
     /// The blocks that it writes, with neighbours joined.
     fn spans(&self) -> impl Iterator<Item = Range<Addr>> {
         let end = |slot: &Slot| slot.addr(self.base) + u64::from(slot.len);
-        let runs = self.head.slots.chunk_by(move |a, b| end(a) == b.addr(self.base));
+        let runs = self
+            .head
+            .slots
+            .chunk_by(move |a, b| end(a) == b.addr(self.base));
         runs.map(move |run| run[0].addr(self.base)..end(&run[run.len() - 1]))
     }
 
     fn tag_blocks(&self) -> impl Iterator<Item = u32> {
-        self.spans().flat_map(|span| tag_block_of(span.start)..=tag_block_of(span.end - 1))
+        self.spans()
+            .flat_map(|span| tag_block_of(span.start)..=tag_block_of(span.end - 1))
     }
 }
 
@@ -103,8 +130,9 @@ fn are_apart(writes: &[Incoming]) -> bool {
 #[derive(Clone, Debug)]
 pub(crate) struct Uncertain {
     pub head: WriteHead,
-    /// Contents of the slots. After a restart, those that are not in the log are missing. Until then all stay in memory. The block
-    /// may have later contents by now, and a recovery that is interrupted must not leave these on another copy.
+    /// Contents of the slots. After a restart, those that are not in the log are missing. Until
+    /// then all stay in memory. The block may have later contents by now, and a recovery that is
+    /// interrupted must not leave these on another copy.
     pub data: Contents,
     pub base: Addr,
     pub epoch: Epoch,
@@ -185,7 +213,8 @@ pub(crate) struct DiskCore {
     /// Unreadable tag blocks that were not reported yet, with the error.
     tags_lost: Vec<(u32, String)>,
     changes: u64,
-    /// Grows with every checkpoint. It lets the loader of a tag block detect that its read may be outdated.
+    /// Grows with every checkpoint. It lets the loader of a tag block detect that its read may be
+    /// outdated.
     generation: u64,
     overlay: BTreeMap<Addr, Pending>,
     writing_home: BTreeSet<Addr>,
@@ -199,30 +228,38 @@ pub(crate) struct DiskCore {
     pub recency: crate::recency::Recency,
     /// Set on open if part of the log cannot be read. The disk may then lack acknowledged writes.
     pub is_doubtful: bool,
-    /// Set on open if an intact record at the end of the log lacks its contents at home. The caller must erase it before any
-    /// write. Otherwise the same contents could arrive later, and revive it.
+    /// Set on open if an intact record at the end of the log lacks its contents at home. The caller
+    /// must erase it before any write. Otherwise the same contents could arrive later, and revive
+    /// it.
     pub has_torn_record: bool,
     /// A planted bug: hasty records do not say so.
     #[cfg(test)]
     pub hides_haste: bool,
     /// See `MirrorOptions::is_offline`.
     pub is_offline: bool,
-    /// Number of writes that were skipped because their counter was unexpectedly lower than the block's.
+    /// Number of writes that were skipped because their counter was unexpectedly lower than the
+    /// block's.
     pub conflicts: u64,
 }
 
-/// Fills the entries of tags that could not be read. No real tag looks like this: it is not zero, and its checksum is wrong.
+/// Fills the entries of tags that could not be read. No real tag looks like this: it is not zero,
+/// and its checksum is wrong.
 const LOST: u8 = 0xff;
 
 /// Whether some of the entries could not be read.
 pub(crate) fn has_lost(tags: &[u8]) -> bool {
-    tags.chunks_exact(TAG_BYTES).any(|entry| entry.iter().all(|byte| *byte == LOST))
+    tags.chunks_exact(TAG_BYTES)
+        .any(|entry| entry.iter().all(|byte| *byte == LOST))
 }
 
 impl DiskCore {
     /// Creates the state from a label. The caller must load the bitmap.
     pub(crate) fn new(label: Label, tags_max: usize) -> Self {
-        let tail = Mark { pos: label.tail_pos, sequence: label.tail_sequence, chain: label.tail_chain };
+        let tail = Mark {
+            pos: label.tail_pos,
+            sequence: label.tail_sequence,
+            chain: label.tail_chain,
+        };
         let geometry = label.geometry;
         DiskCore {
             geometry,
@@ -279,7 +316,8 @@ impl DiskCore {
         self.tags_max
     }
 
-    /// Callers save this before they read a tag block, and pass it to `install_tags`, which then recognises outdated reads.
+    /// Callers save this before they read a tag block, and pass it to `install_tags`, which then
+    /// recognises outdated reads.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
@@ -289,9 +327,14 @@ impl DiskCore {
         self.changes
     }
 
-    /// Adds a tag block. If it could not be read, all its tags are damaged. If a checkpoint has ended since the read, this
-    /// adds nothing, and the caller must read the block again.
-    pub(crate) fn install_tags(&mut self, block: u32, read: std::io::Result<Bytes>, generation: u64) {
+    /// Adds a tag block. If it could not be read, all its tags are damaged. If a checkpoint has
+    /// ended since the read, this adds nothing, and the caller must read the block again.
+    pub(crate) fn install_tags(
+        &mut self,
+        block: u32,
+        read: std::io::Result<Bytes>,
+        generation: u64,
+    ) {
         if self.tags.contains(&block) || generation != self.generation {
             return;
         }
@@ -302,12 +345,16 @@ impl DiskCore {
         self.tags.put(block, TagBlock { bytes, dirty: 0 });
     }
 
-    /// Replaces the entries of `new` that could not be read with those of `old`, which the disk has returned since.
-    /// Changes the tag block in memory in the same way. Returns the result.
+    /// Replaces the entries of `new` that could not be read with those of `old`, which the disk has
+    /// returned since. Changes the tag block in memory in the same way. Returns the result.
     pub(crate) fn find_again(&mut self, block: u32, old: &[u8], new: &[u8]) -> Bytes {
         let fill = |new: &mut [u8]| {
-            let entries = new.chunks_exact_mut(TAG_BYTES).zip(old.chunks_exact(TAG_BYTES));
-            entries.filter(|(new, _)| has_lost(new)).for_each(|(new, old)| new.copy_from_slice(old));
+            let entries = new
+                .chunks_exact_mut(TAG_BYTES)
+                .zip(old.chunks_exact(TAG_BYTES));
+            entries
+                .filter(|(new, _)| has_lost(new))
+                .for_each(|(new, old)| new.copy_from_slice(old));
         };
         if let Some(tags) = self.tags.peek_mut(&block) {
             fill(&mut tags.bytes);
@@ -328,7 +375,8 @@ impl DiskCore {
         while self.tags.len() > self.tags_max && tries > 0 {
             tries -= 1;
             match self.tags.pop_lru() {
-                // Dirty blocks stay until they are home. Those of the current batch stay until it is committed.
+                // Dirty blocks stay until they are home. Those of the current batch stay until it
+                // is committed.
                 Some((block, tags)) if tags.dirty != 0 || self.pinned.contains(&block) => {
                     self.tags.put(block, tags);
                 }
@@ -337,7 +385,8 @@ impl DiskCore {
         }
     }
 
-    /// The block's tag entry. The outer `None` means that its tag block is not in memory, the inner one that the tag is damaged.
+    /// The block's tag entry. The outer `None` means that its tag block is not in memory, the inner
+    /// one that the tag is damaged.
     fn entry(&mut self, addr: Addr) -> Option<Option<TagEntry>> {
         let block = tag_block_of(addr);
         // Neighbours share their tag block, so a run needs no look-up for most of them.
@@ -345,7 +394,10 @@ impl DiskCore {
             self.tags.get(&block)?;
         }
         let (_, tags) = self.tags.peek_mru()?;
-        let entry = tags.bytes.get(tag_bytes_of(addr)).and_then(|b| TagEntry::decode(b, addr));
+        let entry = tags
+            .bytes
+            .get(tag_bytes_of(addr))
+            .and_then(|b| TagEntry::decode(b, addr));
         // If an allocated block counts as "never written", its tag was lost.
         Some(entry.filter(|e| e.version != Version(0) || !self.is_allocated(addr)))
     }
@@ -355,9 +407,11 @@ impl DiskCore {
         self.tags.peek(&block).map(|t| t.bytes.as_slice())
     }
 
-    /// Decodes an entry that was read around the cache. `None` if the tag is damaged, or if this copy never got an intact one.
+    /// Decodes an entry that was read around the cache. `None` if the tag is damaged, or if this
+    /// copy never got an intact one.
     pub(crate) fn entry_from(&self, bytes: &[u8], addr: Addr) -> Option<TagEntry> {
-        let entry = TagEntry::decode(bytes, addr).filter(|e| e.version != Version(0) || !self.is_allocated(addr))?;
+        let entry = TagEntry::decode(bytes, addr)
+            .filter(|e| e.version != Version(0) || !self.is_allocated(addr))?;
         (!entry.lost || entry.tag.kind != Kind::Free).then_some(entry)
     }
 
@@ -385,13 +439,18 @@ impl DiskCore {
     pub(crate) fn mend_bitmap(&mut self, first: Addr, tags: &[u8]) {
         let mut missed = 0;
         for (addr, entry) in (first..self.geometry.data_blocks).zip(tags.chunks_exact(TAG_BYTES)) {
-            if TagEntry::has_kind(entry) && !self.bitmap.get(addr) && TagEntry::decode(entry, addr).is_some() {
+            if TagEntry::has_kind(entry)
+                && !self.bitmap.get(addr)
+                && TagEntry::decode(entry, addr).is_some()
+            {
                 self.bitmap.set(addr, true);
                 missed += 1;
             }
         }
         if missed > 0 {
-            tracing::error!("the disk's bitmap lacked {missed} blocks that are in use; it has them again");
+            tracing::error!(
+                "the disk's bitmap lacked {missed} blocks that are in use; it has them again"
+            );
         }
     }
 
@@ -404,18 +463,22 @@ impl DiskCore {
             None => Lookup::NeedTags(tag_block_of(addr)),
             Some(None) => Lookup::Damaged(Damage::default()),
             Some(Some(entry)) if entry.lost => Lookup::Damaged(Damage::of(&entry)),
-            Some(Some(entry)) => Lookup::Entry(entry, self.overlay.get(&addr).map(|p| p.data.clone())),
+            Some(Some(entry)) => {
+                Lookup::Entry(entry, self.overlay.get(&addr).map(|p| p.data.clone()))
+            }
         }
     }
 
     // --- writing ---
 
-    /// Whether a writer's group can be accepted in an epoch. The group before it must be accepted already, or complete on all
-    /// members. Otherwise that group was lost with its session. A crash could then leave the later group without it.
+    /// Whether a writer's group can be accepted in an epoch. The group before it must be accepted
+    /// already, or complete on all members. Otherwise that group was lost with its session. A crash
+    /// could then leave the later group without it.
     pub(crate) fn follows(&mut self, epoch: Epoch, head: &WriteHead) -> bool {
         let (of, accepted) = &mut self.accepted;
         if *of != epoch {
-            // Groups still queued from an older epoch are dropped, and their writers send them again.
+            // Groups still queued from an older epoch are dropped, and their writers send them
+            // again.
             (*of, *accepted) = (epoch, VecMap::new());
         }
         let last = accepted.entry((head.mirror, head.writer)).or_default();
@@ -428,7 +491,10 @@ impl DiskCore {
 
     /// Tag blocks that the caller must load before `plan`.
     pub(crate) fn missing<'a>(&self, writes: impl Iterator<Item = &'a Incoming>) -> BTreeSet<u32> {
-        writes.flat_map(Incoming::tag_blocks).filter(|block| !self.tags.contains(block)).collect()
+        writes
+            .flat_map(Incoming::tag_blocks)
+            .filter(|block| !self.tags.contains(block))
+            .collect()
     }
 
     /// Whether `slot` replaces the block's current version.
@@ -444,22 +510,32 @@ impl DiskCore {
         if slot.lost && !now.lost && counter(now.version) == counter(slot.version) {
             return false;
         }
-        // While this copy is being synced, a write replaces contents of older epochs, whatever the counters say. The copies in
-        // sync agreed on these when the epoch recovered, and this copy may have something else. A write of recovery does
-        // not: resync may have copied something newer already.
-        if write.is_syncing && write.head.mode != WriteMode::Recover && now.version.epoch() < write.epoch {
+        // While this copy is being synced, a write replaces contents of older epochs, whatever the
+        // counters say. The copies in sync agreed on these when the epoch recovered, and this copy
+        // may have something else. A write of recovery does not: resync may have copied something
+        // newer already.
+        if write.is_syncing
+            && write.head.mode != WriteMode::Recover
+            && now.version.epoch() < write.epoch
+        {
             // This includes the same version, because its contents may be damaged here.
             return true;
         }
-        // An interrupted offline repair may have left writes of this same epoch. No writer runs beside an offline resync.
+        // An interrupted offline repair may have left writes of this same epoch. No writer runs
+        // beside an offline resync.
         if self.is_offline && write.head.mode == WriteMode::Copy {
             return true;
         }
         let (old, new) = (counter(now.version), counter(slot.version));
-        // A lower counter is valid if the writer itself issued the higher one, in a later group. It is also valid while the
-        // copy is being synced: resync may have copied a version that was made after this request was sent.
+        // A lower counter is valid if the writer itself issued the higher one, in a later group. It
+        // is also valid while the copy is being synced: resync may have copied a version that was
+        // made after this request was sent.
         if new < old && !write.is_syncing && write.head.clock != 0 && write.head.clock < old {
-            tracing::error!("{}:{} has a version that its writer does not know of", write.head.mirror, slot.index);
+            tracing::error!(
+                "{}:{} has a version that its writer does not know of",
+                write.head.mirror,
+                slot.index
+            );
             self.conflicts += 1;
         }
         new > old || (new == old && slot.version > now.version)
@@ -467,21 +543,38 @@ impl DiskCore {
 
     /// A block's entry after the groups that are planned so far; `None` if it is damaged.
     fn planned_entry(&mut self, batch: &BTreeMap<Addr, TagEntry>, addr: Addr) -> Option<TagEntry> {
-        batch.get(&addr).copied().or_else(|| self.entry(addr).flatten())
+        batch
+            .get(&addr)
+            .copied()
+            .or_else(|| self.entry(addr).flatten())
     }
 
-    /// Whether a batch with fresh data needs only one flush. If one of its groups freed such a block again, the next batch could
-    /// reuse the block before its own record is durable. A replay would then take this batch for a torn one.
+    /// Whether a batch with fresh data needs only one flush. If one of its groups freed such a
+    /// block again, the next batch could reuse the block before its own record is durable. A replay
+    /// would then take this batch for a torn one.
     fn may_hurry(&self, writes: &[Incoming], are_apart: bool) -> bool {
-        if self.label.features & FEATURE_ONE_FLUSH == 0 || !writes.iter().any(|write| write.head.fresh_data) {
+        if self.label.features & FEATURE_ONE_FLUSH == 0
+            || !writes.iter().any(|write| write.head.fresh_data)
+        {
             return false;
         }
         let mut fresh = BTreeSet::new();
         are_apart
             || writes.iter().all(|write| {
-                let blocks = |slot: &Slot| slot.addr(write.base)..slot.addr(write.base) + u64::from(slot.len);
-                let is_apart = fresh.is_empty() || write.head.slots.iter().all(|slot| fresh.range(blocks(slot)).next().is_none());
-                let direct = write.head.slots.iter().filter(|slot| write.may_bypass(slot));
+                let blocks = |slot: &Slot| {
+                    slot.addr(write.base)..slot.addr(write.base) + u64::from(slot.len)
+                };
+                let is_apart = fresh.is_empty()
+                    || write
+                        .head
+                        .slots
+                        .iter()
+                        .all(|slot| fresh.range(blocks(slot)).next().is_none());
+                let direct = write
+                    .head
+                    .slots
+                    .iter()
+                    .filter(|slot| write.may_bypass(slot));
                 fresh.append(&mut direct.map(|slot| slot.addr(write.base)).collect());
                 is_apart
             })
@@ -496,7 +589,13 @@ impl DiskCore {
         // The planned entries matter only if a block occurs twice.
         let (mut batch, are_apart) = (BTreeMap::<Addr, TagEntry>::new(), are_apart(&writes));
         let is_hasty = self.may_hurry(&writes, are_apart);
-        let mut plan = Plan { home: Vec::new(), is_hasty, pos: start.pos, parts: Vec::new(), records: Vec::new() };
+        let mut plan = Plan {
+            home: Vec::new(),
+            is_hasty,
+            pos: start.pos,
+            parts: Vec::new(),
+            records: Vec::new(),
+        };
         #[cfg(test)]
         let is_hasty = is_hasty && !self.hides_haste;
         for write in writes {
@@ -513,17 +612,23 @@ impl DiskCore {
                         if !self.replaces(&write, &slot, now) {
                             skipped.insert(bit);
                         } else if !are_apart {
-                            // Later groups compare only the version, which all blocks of the run share.
+                            // Later groups compare only the version, which all blocks of the run
+                            // share.
                             batch.insert(addr, slot.entry());
                         }
                     }
-                    slots.push(LogSlot { slot, in_log: false, applied: true });
+                    slots.push(LogSlot {
+                        slot,
+                        in_log: false,
+                        applied: true,
+                    });
                     continue;
                 }
                 let now = self.planned_entry(&batch, addr);
                 let applied = write.kind == RecordKind::Write && self.replaces(&write, &slot, now);
                 tracing::trace!(
-                    "disk {:02x}: {}:{} {:?} of {} group {} version {} {} syncing {:?}, had {:?}: {}",
+                    "disk {:02x}: {}:{} {:?} of {} group {} version {} {} syncing {:?}, had {:?}: \
+                     {}",
                     self.uuid[0],
                     write.head.mirror,
                     slot.index,
@@ -536,8 +641,8 @@ impl DiskCore {
                     now.map(|n| (n.version.epoch(), counter(n.version))),
                     if applied { "written" } else { "left" },
                 );
-                // Contents go directly home only if they overwrite nothing durable there, and if no older contents are
-                // being written there.
+                // Contents go directly home only if they overwrite nothing durable there, and if no
+                // older contents are being written there.
                 let is_empty = now.is_some_and(|now| !now.has_data && !now.lost);
                 let direct = write.may_bypass(&slot)
                     && !batch.contains_key(&addr)
@@ -548,22 +653,35 @@ impl DiskCore {
                     batch.insert(addr, slot.entry());
                 }
                 let goes_home = applied && direct;
-                match home.last_mut().filter(|run| run.end == i && write.head.slots[i - 1].index + 1 == slot.index) {
+                match home
+                    .last_mut()
+                    .filter(|run| run.end == i && write.head.slots[i - 1].index + 1 == slot.index)
+                {
                     _ if !goes_home => {}
                     Some(run) => run.end += 1,
                     None => home.push(i..i + 1),
                 }
-                // A repeated group is uncertain again. After a restart, other copies need it as its writer sent it.
+                // A repeated group is uncertain again. After a restart, other copies need it as its
+                // writer sent it.
                 let in_log = !goes_home && (applied || write.head.wseq != 0) && write.data.has(i);
                 payload.extend(in_log.then(|| write.data.get(i)).flatten());
-                slots.push(LogSlot { slot, in_log, applied });
+                slots.push(LogSlot {
+                    slot,
+                    in_log,
+                    applied,
+                });
             }
             let home = home.into_iter().flat_map(|run| write.data.within(run));
-            plan.home.extend(home.map(|(i, part)| (write.head.slots[i].addr(write.base), part)));
-            // The group may have become certain while its carry record was queued. A replay must not make it uncertain again.
+            plan.home
+                .extend(home.map(|(i, part)| (write.head.slots[i].addr(write.base), part)));
+            // The group may have become certain while its carry record was queued. A replay must
+            // not make it uncertain again.
             let key = (write.head.writer, write.head.wseq);
             let is_certain = write.kind == RecordKind::Carry
-                && self.uncertain.get(&write.head.mirror).is_none_or(|groups| !groups.contains_key(&key));
+                && self
+                    .uncertain
+                    .get(&write.head.mirror)
+                    .is_none_or(|groups| !groups.contains_key(&key));
             let record = Record {
                 kind: write.kind,
                 sequence,
@@ -601,7 +719,11 @@ impl DiskCore {
 
     /// Applies a record, at commit or at replay. `data` has the contents that are in memory.
     fn apply(&mut self, record: &Record, data: Contents, live: bool) {
-        self.clock = record.slots.iter().map(|s| counter(s.slot.version)).fold(self.clock, u64::max);
+        self.clock = record
+            .slots
+            .iter()
+            .map(|s| counter(s.slot.version))
+            .fold(self.clock, u64::max);
         let is_mixed = record.direct().next().is_some();
         for (i, n) in record.applied() {
             let s = &record.slots[i];
@@ -609,9 +731,20 @@ impl DiskCore {
             self.set_entry(addr, s.slot.nth_entry(record.mirror, n));
             match s.in_log.then(|| data.get(i)).flatten() {
                 Some(data) => {
-                    // The block waits for a checkpoint, and must not keep the buffer of its group's fresh data alive.
-                    let data = if is_mixed { Bytes::copy_from_slice(&data) } else { data };
-                    self.overlay.insert(addr, Pending { data, sequence: record.sequence });
+                    // The block waits for a checkpoint, and must not keep the buffer of its group's
+                    // fresh data alive.
+                    let data = if is_mixed {
+                        Bytes::copy_from_slice(&data)
+                    } else {
+                        data
+                    };
+                    self.overlay.insert(
+                        addr,
+                        Pending {
+                            data,
+                            sequence: record.sequence,
+                        },
+                    );
                 }
                 None => {
                     self.overlay.remove(&addr);
@@ -620,10 +753,16 @@ impl DiskCore {
         }
         let key = (record.mirror, record.writer);
         match record.kind {
-            RecordKind::Forget => self.forget(record.mirror, Some(record.writer).filter(|w| w.node.0 != 0)),
+            RecordKind::Forget => {
+                self.forget(record.mirror, Some(record.writer).filter(|w| w.node.0 != 0))
+            }
             RecordKind::Write | RecordKind::Carry if record.wseq != 0 => {
                 self.complete(record.mirror, record.writer, record.completed_upto);
-                if self.completed.get(&key).is_none_or(|upto| *upto < record.wseq) {
+                if self
+                    .completed
+                    .get(&key)
+                    .is_none_or(|upto| *upto < record.wseq)
+                {
                     let groups = self.uncertain.entry(record.mirror).or_default();
                     if record.kind == RecordKind::Carry
                         && let Some(group) = groups.get_mut(&(record.writer, record.wseq))
@@ -645,7 +784,13 @@ impl DiskCore {
                         fresh_data: false,
                         slots: record.slots.iter().map(|s| s.slot).collect(),
                     };
-                    let group = Uncertain { head, data, base: record.base, epoch: record.epoch, sequence: record.sequence };
+                    let group = Uncertain {
+                        head,
+                        data,
+                        base: record.base,
+                        epoch: record.epoch,
+                        sequence: record.sequence,
+                    };
                     groups.insert((record.writer, record.wseq), group);
                 }
             }
@@ -688,7 +833,11 @@ impl DiskCore {
 
     /// Writers with uncertain groups in a mirror.
     pub(crate) fn uncertain_writers(&self, mirror: MirrorId) -> VecSet<Writer> {
-        self.uncertain.get(&mirror).into_iter().flat_map(|g| g.keys().map(|(w, _)| *w)).collect()
+        self.uncertain
+            .get(&mirror)
+            .into_iter()
+            .flat_map(|g| g.keys().map(|(w, _)| *w))
+            .collect()
     }
 
     /// Uncertain groups of a mirror that follow `after`, in order.
@@ -699,18 +848,29 @@ impl DiskCore {
     ) -> impl Iterator<Item = &Uncertain> + use<'_> {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = after.map_or(Unbounded, Excluded);
-        self.uncertain.get(&mirror).into_iter().flat_map(move |g| g.range((from, Unbounded)).map(|(_, u)| u))
+        self.uncertain
+            .get(&mirror)
+            .into_iter()
+            .flat_map(move |g| g.range((from, Unbounded)).map(|(_, u)| u))
     }
 
     /// Whether a block's version belongs to an uncertain group.
     pub(crate) fn is_uncertain(&self, mirror: MirrorId, index: u32, version: Version) -> bool {
         let groups = self.uncertain.get(&mirror);
-        let mut groups = groups.into_iter().flat_map(BTreeMap::values).filter(|u| u.epoch == version.epoch());
-        groups.any(|u| u.head.slots.iter().any(|s| s.version == version && (s.index..s.index + s.len).contains(&index)))
+        let mut groups = groups
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .filter(|u| u.epoch == version.epoch());
+        groups.any(|u| {
+            u.head
+                .slots
+                .iter()
+                .any(|s| s.version == version && (s.index..s.index + s.len).contains(&index))
+        })
     }
 
-    /// Returns carry records for the uncertain groups whose records are before `upto`. Once they are at the head of the log,
-    /// it can be freed up to `upto`.
+    /// Returns carry records for the uncertain groups whose records are before `upto`. Once they
+    /// are at the head of the log, it can be freed up to `upto`.
     pub(crate) fn carry(&self, upto: u64) -> Vec<Incoming> {
         self.uncertain
             .values()
@@ -744,23 +904,40 @@ impl DiskCore {
         self.tags_dirty > self.tags_max
     }
 
-    /// Collects what must be written home so that the log up to its current head is no longer needed.
+    /// Collects what must be written home so that the log up to its current head is no longer
+    /// needed.
     pub(crate) fn checkpoint_begin(&mut self) -> Checkpoint {
-        let home: Vec<_> = self.overlay.iter().map(|(addr, p)| (*addr, p.data.clone(), p.sequence)).collect();
+        let home: Vec<_> = self
+            .overlay
+            .iter()
+            .map(|(addr, p)| (*addr, p.data.clone(), p.sequence))
+            .collect();
         self.writing_home = home.iter().map(|(addr, ..)| *addr).collect();
         let dirty = self.tags.iter().filter(|(_, t)| t.dirty != 0);
-        let mut dirty: Vec<_> = dirty.map(|(b, t)| (*b, Bytes::copy_from_slice(&t.bytes), t.dirty)).collect();
+        let mut dirty: Vec<_> = dirty
+            .map(|(b, t)| (*b, Bytes::copy_from_slice(&t.bytes), t.dirty))
+            .collect();
         dirty.sort_unstable_by_key(|(b, ..)| *b);
         let tag_marks = dirty.iter().map(|(.., mark)| *mark).collect();
         let tags = dirty.into_iter().map(|(b, bytes, _)| (b, bytes)).collect();
         let bitmap = self.bitmap.take_dirty();
-        Checkpoint { upto: self.log.head(), home, tags, tag_marks, bitmap }
+        Checkpoint {
+            upto: self.log.head(),
+            home,
+            tags,
+            tag_marks,
+            bitmap,
+        }
     }
 
     /// Ends a checkpoint whose writes are durable. Returns the label to write if the tail can move.
     pub(crate) fn checkpoint_end(&mut self, checkpoint: &Checkpoint) -> Option<Label> {
         for (addr, _, sequence) in &checkpoint.home {
-            if self.overlay.get(addr).is_some_and(|p| p.sequence == *sequence) {
+            if self
+                .overlay
+                .get(addr)
+                .is_some_and(|p| p.sequence == *sequence)
+            {
                 self.overlay.remove(addr);
             }
         }
@@ -774,13 +951,24 @@ impl DiskCore {
             }
         }
         self.generation += 1;
-        let pinned = self.uncertain.values().flat_map(BTreeMap::values).map(|g| g.sequence).min();
-        let upto = pinned.map_or(checkpoint.upto.sequence, |p| p.min(checkpoint.upto.sequence));
+        let pinned = self
+            .uncertain
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|g| g.sequence)
+            .min();
+        let upto = pinned.map_or(checkpoint.upto.sequence, |p| {
+            p.min(checkpoint.upto.sequence)
+        });
         let first = self.log.tail().sequence;
         if upto <= first {
             return None;
         }
-        let mark = self.marks.get((upto - first) as usize).copied().unwrap_or(self.log.head());
+        let mark = self
+            .marks
+            .get((upto - first) as usize)
+            .copied()
+            .unwrap_or(self.log.head());
         debug_assert_eq!(mark.sequence, upto);
         let mut label = self.label.clone();
         label.generation += 1;
@@ -794,25 +982,39 @@ impl DiskCore {
 
     /// Frees the log up to the tail in the label. The label must be durable.
     pub(crate) fn release(&mut self, label: Label) {
-        let mark = Mark { pos: label.tail_pos, sequence: label.tail_sequence, chain: label.tail_chain };
-        self.marks.drain(..(mark.sequence - self.log.tail().sequence) as usize);
+        let mark = Mark {
+            pos: label.tail_pos,
+            sequence: label.tail_sequence,
+            chain: label.tail_chain,
+        };
+        self.marks
+            .drain(..(mark.sequence - self.log.tail().sequence) as usize);
         self.log.release(mark);
         self.label = label;
     }
 
-    /// Returns a label that says that the disk took part in an epoch's recovery, with these copies. `None` if the current
-    /// label already covers that epoch.
+    /// Returns a label that says that the disk took part in an epoch's recovery, with these copies.
+    /// `None` if the current label already covers that epoch.
     pub(crate) fn label_of(&self, epoch: Epoch, copies: u64) -> Option<Label> {
         let generation = self.label.generation + 1;
-        // After an offline repair, a later epoch would make the disk's node think that it has lost its Raft state.
-        (self.label.epoch < epoch && !self.is_offline).then(|| Label { generation, epoch, copies, ..self.label.clone() })
+        // After an offline repair, a later epoch would make the disk's node think that it has lost
+        // its Raft state.
+        (self.label.epoch < epoch && !self.is_offline).then(|| Label {
+            generation,
+            epoch,
+            copies,
+            ..self.label.clone()
+        })
     }
 
     /// Returns the next label with a change. `None` if that changes nothing.
     pub(crate) fn label_with(&self, change: impl FnOnce(&mut Label)) -> Option<Label> {
         let mut label = self.label.clone();
         change(&mut label);
-        (label != self.label && !self.is_offline).then(|| Label { generation: label.generation + 1, ..label })
+        (label != self.label && !self.is_offline).then(|| Label {
+            generation: label.generation + 1,
+            ..label
+        })
     }
 
     /// Adopts a durable label that changes nothing about the log.
@@ -829,7 +1031,8 @@ impl DiskCore {
         self.log.skip(to);
     }
 
-    /// Applies a record that was read from the log on open. `blocks` is its length in the log. Its tag blocks must be in memory.
+    /// Applies a record that was read from the log on open. `blocks` is its length in the log. Its
+    /// tag blocks must be in memory.
     pub(crate) fn replay(&mut self, record: &Record, blocks: u64, sum: Checksum, payload: &Bytes) {
         self.marks.push_back(self.log.head());
         self.log.append(blocks, sum);
@@ -850,29 +1053,46 @@ impl DiskCore {
 
     /// Whether all block addresses in a record are on this disk.
     pub(crate) fn fits(&self, record: &Record) -> bool {
-        let free_space = u32::try_from(self.geometry.data_blocks.saturating_sub(record.base)).unwrap_or(u32::MAX);
+        let free_space = u32::try_from(self.geometry.data_blocks.saturating_sub(record.base))
+            .unwrap_or(u32::MAX);
         record.slots.iter().all(|s| s.slot.fits(free_space))
     }
 
     /// Replaces the bytes of a tag in memory.
     #[cfg(test)]
     pub(crate) fn plant_tag(&mut self, addr: Addr, bytes: [u8; TAG_BYTES]) {
-        self.tags.get_mut(&tag_block_of(addr)).expect("a loaded tag block").bytes[tag_bytes_of(addr)].copy_from_slice(&bytes);
+        self.tags
+            .get_mut(&tag_block_of(addr))
+            .expect("a loaded tag block")
+            .bytes[tag_bytes_of(addr)]
+        .copy_from_slice(&bytes);
     }
 
     /// Asserts what must hold between steps.
     #[cfg(test)]
     pub(crate) fn check_invariants(&self) {
-        assert_eq!(self.tags_dirty, self.tags.iter().filter(|(_, t)| t.dirty != 0).count());
-        assert_eq!(self.marks.len() as u64, self.log.head().sequence - self.log.tail().sequence);
+        assert_eq!(
+            self.tags_dirty,
+            self.tags.iter().filter(|(_, t)| t.dirty != 0).count()
+        );
+        assert_eq!(
+            self.marks.len() as u64,
+            self.log.head().sequence - self.log.tail().sequence
+        );
         if let Some(first) = self.marks.front() {
             assert_eq!(*first, self.log.tail());
         }
         for group in self.uncertain.values().flat_map(BTreeMap::values) {
-            assert!(group.sequence >= self.log.tail().sequence, "an uncertain group's record was released");
+            assert!(
+                group.sequence >= self.log.tail().sequence,
+                "an uncertain group's record was released"
+            );
         }
         for pending in self.overlay.values() {
-            assert!(pending.sequence >= self.log.tail().sequence, "contents that are not home were released");
+            assert!(
+                pending.sequence >= self.log.tail().sequence,
+                "contents that are not home were released"
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
-//! `SimDisk`: a disk in memory. It loses unflushed writes in a crash, takes virtual time, and fails on demand.
+//! `SimDisk`: a disk in memory. It loses unflushed writes in a crash, takes virtual time, and fails
+//! on demand.
 //!
-//! The same seed and the same calls give the same faults. The disk outlives the node that uses it. Clones are the same
-//! disk, so the next incarnation of a node finds what the last one made durable.
+//! The same seed and the same calls give the same faults. The disk outlives the node that uses it.
+//! Clones are the same disk, so the next incarnation of a node finds what the last one made
+//! durable.
 
 use crate::api::BlockDevice;
 use bytes::{Bytes, BytesMut};
@@ -32,11 +34,17 @@ pub struct DiskOptions {
 
 impl Default for DiskOptions {
     fn default() -> Self {
-        DiskOptions { read_us: 20..150, write_us: 20..150, flush_us: 100..1_000, power_switch: PowerSwitch::default() }
+        DiskOptions {
+            read_us: 20..150,
+            write_us: 20..150,
+            flush_us: 100..1_000,
+            power_switch: PowerSwitch::default(),
+        }
     }
 }
 
-/// A fault that a test injects. The next matching call consumes it, unless the fault says otherwise.
+/// A fault that a test injects. The next matching call consumes it, unless the fault says
+/// otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Reads that touch the block fail with EIO until the block is written again.
@@ -48,7 +56,8 @@ pub enum Fault {
     /// The next flush fails with EIO, and loses everything that was not durable yet.
     /// Reads still show the lost data until a crash.
     FlushError,
-    /// From now on, writes to blocks that were never written find no space, as in a sparse file on a full file system.
+    /// From now on, writes to blocks that were never written find no space, as in a sparse file on
+    /// a full file system.
     NoSpace,
     /// The next flush finds no space, and loses everything that was not durable yet.
     /// Reads still show the lost data until a crash.
@@ -92,7 +101,8 @@ struct Shared {
     blocks: u64,
 }
 
-/// Contents of blocks, in pages. Even a new disk has thousands of consecutive blocks that were written.
+/// Contents of blocks, in pages. Even a new disk has thousands of consecutive blocks that were
+/// written.
 #[derive(Clone, Default)]
 struct Blocks(BTreeMap<u64, Box<[Option<Bytes>; PAGE]>>);
 
@@ -104,7 +114,10 @@ impl Blocks {
     }
 
     fn insert(&mut self, block: u64, data: Bytes) {
-        let page = self.0.entry(block / PAGE as u64).or_insert_with(|| Box::new([const { None }; PAGE]));
+        let page = self
+            .0
+            .entry(block / PAGE as u64)
+            .or_insert_with(|| Box::new([const { None }; PAGE]));
         page[block as usize % PAGE] = Some(data);
     }
 
@@ -112,9 +125,15 @@ impl Blocks {
     fn written(&self) -> Vec<u64> {
         let within = |page: u64, all: &[Option<Bytes>; PAGE]| -> Vec<u64> {
             let first = page * PAGE as u64;
-            (first..).zip(all).filter_map(|(block, data)| data.as_ref().map(|_| block)).collect()
+            (first..)
+                .zip(all)
+                .filter_map(|(block, data)| data.as_ref().map(|_| block))
+                .collect()
         };
-        self.0.iter().flat_map(|(page, all)| within(*page, all)).collect()
+        self.0
+            .iter()
+            .flat_map(|(page, all)| within(*page, all))
+            .collect()
     }
 }
 
@@ -167,16 +186,24 @@ impl SimDisk {
             counts: DiskCounts::default(),
             life: 0,
         };
-        SimDisk { shared: Arc::new(Shared { state: Mutex::new(state), frozen: watch::Sender::new(false), blocks }) }
+        SimDisk {
+            shared: Arc::new(Shared {
+                state: Mutex::new(state),
+                frozen: watch::Sender::new(false),
+                blocks,
+            }),
+        }
     }
 
-    /// Simulates a power loss. Any subset of the unflushed writes survives, block by block. So a write of several blocks
-    /// can be torn between blocks, but never within 4 KiB. Calls in flight never return.
+    /// Simulates a power loss. Any subset of the unflushed writes survives, block by block. So a
+    /// write of several blocks can be torn between blocks, but never within 4 KiB. Calls in flight
+    /// never return.
     pub fn crash(&self, seed: u64) {
         self.shared.state.lock().crash(&mut Rng::new(seed));
     }
 
-    /// Simulates a power loss. Only the unflushed block writes that `keep(position, block)` selects survive.
+    /// Simulates a power loss. Only the unflushed block writes that `keep(position, block)` selects
+    /// survive.
     pub fn crash_keeping(&self, mut keep: impl FnMut(usize, u64) -> bool) {
         let mut state = self.shared.state.lock();
         let pending = std::mem::take(&mut state.pending);
@@ -189,8 +216,8 @@ impl SimDisk {
         state.life += 1;
     }
 
-    /// Simulates the death of the process while the machine keeps running. All writes survive, because the page cache does.
-    /// Calls in flight never return.
+    /// Simulates the death of the process while the machine keeps running. All writes survive,
+    /// because the page cache does. Calls in flight never return.
     pub fn process_died(&self) {
         let mut state = self.shared.state.lock();
         state.settle();
@@ -200,7 +227,13 @@ impl SimDisk {
     /// Blocks whose latest writes a crash could lose now, oldest first.
     #[must_use]
     pub fn unflushed(&self) -> Vec<u64> {
-        self.shared.state.lock().pending.iter().map(|(block, _)| *block).collect()
+        self.shared
+            .state
+            .lock()
+            .pending
+            .iter()
+            .map(|(block, _)| *block)
+            .collect()
     }
 
     /// Injects a fault.
@@ -268,7 +301,13 @@ impl SimDisk {
     /// The durable contents of a block.
     #[must_use]
     pub fn peek_durable(&self, block: u64) -> Bytes {
-        self.shared.state.lock().durable.get(block).cloned().unwrap_or_else(zero)
+        self.shared
+            .state
+            .lock()
+            .durable
+            .get(block)
+            .cloned()
+            .unwrap_or_else(zero)
     }
 
     /// Blocks with durable contents, in order.
@@ -312,18 +351,27 @@ impl SimDisk {
         self.shared.state.lock().counts = DiskCounts::default();
     }
 
-    /// Waits for the duration of a call, and while the disk is frozen. Returns the incarnation in which the call began.
+    /// Waits for the duration of a call, and while the disk is frozen. Returns the incarnation in
+    /// which the call began.
     async fn take_time(&self, which: impl Fn(&DiskOptions) -> Range<u64>) -> u64 {
         let (life, delay) = {
             let mut state = self.shared.state.lock();
             let range = which(&state.options);
-            (state.life, state.delay + Duration::from_micros(state.rng.range(range)))
+            (
+                state.life,
+                state.delay + Duration::from_micros(state.rng.range(range)),
+            )
         };
         tokio::time::sleep(delay).await;
         let frozen = *self.shared.frozen.borrow();
         if frozen {
             // The sender cannot go away: it lives in `shared`, which this future borrows.
-            let _ = self.shared.frozen.subscribe().wait_for(|frozen| !*frozen).await;
+            let _ = self
+                .shared
+                .frozen
+                .subscribe()
+                .wait_for(|frozen| !*frozen)
+                .await;
         }
         life
     }
@@ -331,7 +379,10 @@ impl SimDisk {
     fn check(&self, at: u64, count: u64) -> io::Result<()> {
         match at.checked_add(count) {
             Some(end) if end <= self.shared.blocks => Ok(()),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "beyond the end of the disk")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "beyond the end of the disk",
+            )),
         }
     }
 
@@ -353,7 +404,11 @@ impl SimDisk {
 
 impl State {
     fn current(&self, block: u64) -> Bytes {
-        self.newest.get(&block).or_else(|| self.durable.get(block)).cloned().unwrap_or_else(zero)
+        self.newest
+            .get(&block)
+            .or_else(|| self.durable.get(block))
+            .cloned()
+            .unwrap_or_else(zero)
     }
 
     /// Contents of consecutive blocks.
@@ -368,11 +423,17 @@ impl State {
                 out[start..start + BLOCK_SIZE].copy_from_slice(data);
             }
         };
-        all.clone().filter_map(|block| Some((block, self.durable.get(block)?))).for_each(|(block, data)| put(block, data));
-        self.newest.range(all).for_each(|(block, data)| put(*block, data));
+        all.clone()
+            .filter_map(|block| Some((block, self.durable.get(block)?)))
+            .for_each(|(block, data)| put(block, data));
+        self.newest
+            .range(all)
+            .for_each(|(block, data)| put(*block, data));
         match out {
             Some(out) => out.freeze(),
-            None if count <= ZEROS.len() / BLOCK_SIZE => Bytes::from_static(&ZEROS[..count * BLOCK_SIZE]),
+            None if count <= ZEROS.len() / BLOCK_SIZE => {
+                Bytes::from_static(&ZEROS[..count * BLOCK_SIZE])
+            }
             None => BytesMut::zeroed(count * BLOCK_SIZE).freeze(),
         }
     }
@@ -403,7 +464,11 @@ impl State {
 
     fn put(&mut self, block: u64, data: Bytes) {
         self.bad.remove(&block);
-        let data = if data[..] == ZEROS[..BLOCK_SIZE] { zero() } else { data };
+        let data = if data[..] == ZEROS[..BLOCK_SIZE] {
+            zero()
+        } else {
+            data
+        };
         self.newest.insert(block, data.clone());
         self.pending.push((block, data));
     }
@@ -435,38 +500,54 @@ impl BlockDevice for SimDisk {
             if state.gone || state.bad.range(at..at + count as u64).next().is_some() {
                 return Err(eio("read error"));
             }
-            Ok(if count == 1 { state.current(at) } else { state.run(at, count) })
+            Ok(if count == 1 {
+                state.current(at)
+            } else {
+                state.run(at, count)
+            })
         })
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let length: usize = parts.iter().map(Bytes::len).sum();
-            assert!(parts.iter().all(|p| p.len() % BLOCK_SIZE == 0), "whole blocks only");
+            assert!(
+                parts.iter().all(|p| p.len() % BLOCK_SIZE == 0),
+                "whole blocks only"
+            );
             let count = (length / BLOCK_SIZE) as u64;
             self.check(at, count)?;
             self.pass().await;
             let life = {
-                // From here on, a crash may leave any part of the write. What a read returns before this call ends is
-                // undefined; here it is the new contents.
+                // From here on, a crash may leave any part of the write. What a read returns before
+                // this call ends is undefined; here it is the new contents.
                 let mut state = self.shared.state.lock();
                 state.counts.writes += 1;
                 state.counts.bytes_written += length as u64;
                 if state.gone {
                     return Err(eio("write error"));
                 }
-                if state.full && (at..at + count).any(|b| !state.newest.contains_key(&b) && state.durable.get(b).is_none()) {
+                if state.full
+                    && (at..at + count)
+                        .any(|b| !state.newest.contains_key(&b) && state.durable.get(b).is_none())
+                {
                     return Err(io::ErrorKind::StorageFull.into());
                 }
-                let fault = state.take_fault(|f| matches!(f, Fault::WriteError | Fault::LostWrite | Fault::MisdirectedWrite(_)));
+                let fault = state.take_fault(|f| {
+                    matches!(
+                        f,
+                        Fault::WriteError | Fault::LostWrite | Fault::MisdirectedWrite(_)
+                    )
+                });
                 let loses = match state.loses_one_in {
                     0 => false,
                     one_in => state.rng.below(one_in) == 0,
                 };
                 let fault = if loses { Some(Fault::LostWrite) } else { fault };
-                let blocks = parts
-                    .iter()
-                    .flat_map(|part| (0..part.len() / BLOCK_SIZE).map(|i| part.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)));
+                let blocks = parts.iter().flat_map(|part| {
+                    (0..part.len() / BLOCK_SIZE)
+                        .map(|i| part.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE))
+                });
                 let shift = match fault {
                     Some(Fault::MisdirectedWrite(by)) => by,
                     _ => 0,
@@ -495,11 +576,14 @@ impl BlockDevice for SimDisk {
 
     fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            // It is slow and takes effect late, so that it would destroy a write that does not wait for it.
+            // It is slow and takes effect late, so that it would destroy a write that does not wait
+            // for it.
             let life = self.take_time(|_| 5_000..20_000).await;
             self.hang_if_dead(life).await;
             let mut state = self.shared.state.lock();
-            let has_contents = |block: &u64| state.newest.contains_key(block) || state.durable.get(*block).is_some();
+            let has_contents = |block: &u64| {
+                state.newest.contains_key(block) || state.durable.get(*block).is_some()
+            };
             for block in (at..at + count).filter(has_contents).collect::<Vec<_>>() {
                 state.put(block, Bytes::from_static(&[0; BLOCK_SIZE]));
             }
@@ -522,18 +606,26 @@ impl BlockDevice for SimDisk {
             if state.gone {
                 return Err(eio("flush failed"));
             }
-            if state.take_fault(|f| matches!(f, Fault::FlushError)).is_some() {
+            if state
+                .take_fault(|f| matches!(f, Fault::FlushError))
+                .is_some()
+            {
                 state.pending.clear();
                 return Err(eio("flush failed"));
             }
-            if state.take_fault(|f| matches!(f, Fault::FlushNoSpace)).is_some() {
+            if state
+                .take_fault(|f| matches!(f, Fault::FlushNoSpace))
+                .is_some()
+            {
                 state.pending.clear();
                 return Err(io::ErrorKind::StorageFull.into());
             }
             if state.lying {
                 return Ok(());
             }
-            let upto = written.saturating_sub(state.flushed).min(state.pending.len());
+            let upto = written
+                .saturating_sub(state.flushed)
+                .min(state.pending.len());
             state.flushed += upto;
             let done: Vec<_> = state.pending.drain(..upto).collect();
             for (block, data) in done {
@@ -566,7 +658,10 @@ mod tests {
             disk.write(0, vec![block(1), block(2)]).await.unwrap();
             disk.flush().await.unwrap();
             disk.write(0, vec![block(3), block(4)]).await.unwrap();
-            assert_eq!(disk.read(0, 2).await.unwrap(), [block(3), block(4)].concat());
+            assert_eq!(
+                disk.read(0, 2).await.unwrap(),
+                [block(3), block(4)].concat()
+            );
             assert_eq!(disk.unflushed(), [0, 1]);
             disk.crash(seed);
             let (a, b) = (disk.peek(0)[0], disk.peek(1)[0]);

@@ -1,13 +1,15 @@
 //! Flow control: how many bytes may wait in the link to each peer, and which mirror sends next.
 //!
-//! A link carries this node's writes and its replies to the peer. Each has a share of the peer's window for large messages, and
-//! one for small messages. So a stream holds up an `fsync` or a read only for as long as the link needs to send the window.
+//! A link carries this node's writes and its replies to the peer. Each has a share of the peer's
+//! window for large messages, and one for small messages. So a stream holds up an `fsync` or a read
+//! only for as long as the link needs to send the window.
 //!
 //! Invariants:
-//! - Bytes count until they have left this node, not until the peer answers. A peer always reads its links. So no sender waits
-//!   for a disk of the peer, or for the peer's own window.
+//! - Bytes count until they have left this node, not until the peer answers. A peer always reads
+//!   its links. So no sender waits for a disk of the peer, or for the peer's own window.
 //! - Writes exceed their share by at most two groups for each copy on the peer.
-//! - Mirrors that wait take turns, also if their groups need several links. A full link holds up only its own mirrors.
+//! - Mirrors that wait take turns, also if their groups need several links. A full link holds up
+//!   only its own mirrors.
 //!
 //! Excludes: the queue of replies (`shell::replies`), the order of a mirror's groups (`client`).
 
@@ -22,11 +24,15 @@ pub(crate) enum Size {
 
 impl Size {
     pub(crate) fn of(bytes: usize) -> Size {
-        if bytes <= Size::Small.share() { Size::Small } else { Size::Large }
+        if bytes <= Size::Small.share() {
+            Size::Small
+        } else {
+            Size::Large
+        }
     }
 
-    /// The bytes of this class that may wait in a link. Streams have messages of about 1 MiB. The link sends one while the next
-    /// one waits, so a fast network never idles.
+    /// The bytes of this class that may wait in a link. Streams have messages of about 1 MiB. The
+    /// link sends one while the next one waits, so a fast network never idles.
     pub(crate) fn share(self) -> usize {
         match self {
             Size::Small => 256 << 10,
@@ -38,9 +44,11 @@ impl Size {
 #[derive(Debug, Default)]
 struct Share {
     used: usize,
-    /// Bytes that have left while mirrors waited. They count as used until the next round, so that no newcomer takes them.
+    /// Bytes that have left while mirrors waited. They count as used until the next round, so that
+    /// no newcomer takes them.
     freed: usize,
-    /// A mirror that found space here, but not in another link. It may send here even if others have taken the space since.
+    /// A mirror that found space here, but not in another link. It may send here even if others
+    /// have taken the space since.
     promised: Option<MirrorId>,
 }
 
@@ -55,8 +63,8 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Takes space for a group in the links to all `peers`, or in none. If it returns false, a later `next_round` names the
-    /// mirror.
+    /// Takes space for a group in the links to all `peers`, or in none. If it returns false, a
+    /// later `next_round` names the mirror.
     pub(crate) fn take(&mut self, mirror: MirrorId, peers: &[NodeId], bytes: usize) -> bool {
         let (size, mut fits) = (Size::of(bytes), true);
         for peer in peers {
@@ -83,7 +91,8 @@ impl Window {
         true
     }
 
-    /// Records that a group has left the link to a peer, or was lost there. Returns whether the caller must call `next_round`.
+    /// Records that a group has left the link to a peer, or was lost there. Returns whether the
+    /// caller must call `next_round`.
     pub(crate) fn give_back(&mut self, peer: NodeId, bytes: usize) -> bool {
         let share = self.shares.entry((peer, Size::of(bytes))).or_default();
         if self.line.is_empty() {
@@ -94,15 +103,30 @@ impl Window {
         !self.line.is_empty()
     }
 
-    /// Returns the mirrors that wait, in the order in which they must try again. `ahead` gives the bytes that a mirror must
-    /// send before its next small group, if it has one. An `fsync` may wait for that group, so half of the turns favour it.
-    pub(crate) fn next_round(&mut self, ahead: impl Fn(MirrorId) -> Option<usize>) -> Vec<MirrorId> {
-        self.shares.values_mut().for_each(|share| share.used -= std::mem::take(&mut share.freed));
+    /// Returns the mirrors that wait, in the order in which they must try again. `ahead` gives the
+    /// bytes that a mirror must send before its next small group, if it has one. An `fsync` may
+    /// wait for that group, so half of the turns favour it.
+    pub(crate) fn next_round(
+        &mut self,
+        ahead: impl Fn(MirrorId) -> Option<usize>,
+    ) -> Vec<MirrorId> {
+        self.shares
+            .values_mut()
+            .for_each(|share| share.used -= std::mem::take(&mut share.freed));
         let mut line: Vec<MirrorId> = self.line.keys().copied().collect();
         self.rounds += 1;
-        // Plain alternation could fall into step with two links, and give all turns of one link to small groups.
+        // Plain alternation could fall into step with two links, and give all turns of one link to
+        // small groups.
         let favours = self.rounds.count_ones() % 2 == 1;
-        line.sort_by_cached_key(|mirror| (favours.then(|| ahead(*mirror)).flatten().unwrap_or(usize::MAX), self.line[mirror]));
+        line.sort_by_cached_key(|mirror| {
+            (
+                favours
+                    .then(|| ahead(*mirror))
+                    .flatten()
+                    .unwrap_or(usize::MAX),
+                self.line[mirror],
+            )
+        });
         line
     }
 
@@ -124,7 +148,8 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    /// Lets one group leave, and returns the mirrors that then send. Each mirror always has another group.
+    /// Lets one group leave, and returns the mirrors that then send. Each mirror always has another
+    /// group.
     fn leave(window: &mut Window, peer: NodeId, peers: &[&[NodeId]]) -> Vec<u32> {
         assert!(window.give_back(peer, MIB));
         let mut sent = Vec::new();
@@ -151,8 +176,14 @@ mod tests {
         let sent: Vec<u32> = (0..6).flat_map(|_| leave(&mut window, A, &peers)).collect();
         assert_eq!(sent, [0, 1, 2, 0, 1, 2]);
         window.give_back(A, MIB);
-        assert!(!window.take(MirrorId(3), &[A], MIB), "a newcomer waits for its turn");
-        assert!(window.take(MirrorId(4), &[A], 4096), "a small group passes the line");
+        assert!(
+            !window.take(MirrorId(3), &[A], MIB),
+            "a newcomer waits for its turn"
+        );
+        assert!(
+            window.take(MirrorId(4), &[A], 4096),
+            "a small group passes the line"
+        );
         assert!(window.take(MirrorId(5), &[B], MIB), "another link has room");
     }
 
@@ -161,9 +192,16 @@ mod tests {
     fn a_group_for_two_links_never_starves() {
         let peers: [&[NodeId]; 3] = [&[A], &[B], &[A, B]];
         let mut window = filled(&peers);
-        let sent: Vec<u32> = [A, B].repeat(30).into_iter().flat_map(|peer| leave(&mut window, peer, &peers)).collect();
+        let sent: Vec<u32> = [A, B]
+            .repeat(30)
+            .into_iter()
+            .flat_map(|peer| leave(&mut window, peer, &peers))
+            .collect();
         for mirror in 0..3 {
-            assert!(sent.iter().filter(|sent| **sent == mirror).count() >= 10, "{sent:?}");
+            assert!(
+                sent.iter().filter(|sent| **sent == mirror).count() >= 10,
+                "{sent:?}"
+            );
         }
         assert!(window.shares.values().all(|share| share.used <= 4 * MIB));
     }

@@ -1,7 +1,7 @@
 //! Runs the online collector of file systems, on request. `upkeep::sweep` runs it without one.
 //!
-//! Invariants: a file system has at most one run in the whole cluster, which holds a token for it. A run continues when the
-//! client that started it disconnects.
+//! Invariants: a file system has at most one run in the whole cluster, which holds a token for it.
+//! A run continues when the client that started it disconnects.
 //!
 //! Excludes: deciding what counts as garbage (`fs::upkeep::gc`).
 
@@ -48,14 +48,20 @@ pub struct Collector {
 
 fn report(state: &State) -> TaskReport {
     let r = &state.report;
-    let (found, mut lines) = if state.fs.is_empty() { (0, Vec::new()) } else { summary(&state.fs, r, state.dry_run) };
+    let (found, mut lines) = if state.fs.is_empty() {
+        (0, Vec::new())
+    } else {
+        summary(&state.fs, r, state.dry_run)
+    };
     lines.extend(state.failed.iter().cloned());
     TaskReport {
         schema_version: SCHEMA_VERSION,
         task: "gc".into(),
         state: match state {
             State { running: true, .. } => TaskState::Running,
-            State { failed: Some(_), .. } => TaskState::Failed,
+            State {
+                failed: Some(_), ..
+            } => TaskState::Failed,
             State { stop: true, .. } => TaskState::Stopped,
             State { fs, .. } if fs.is_empty() => TaskState::Idle,
             _ => TaskState::Done,
@@ -68,8 +74,8 @@ fn report(state: &State) -> TaskReport {
     }
 }
 
-/// Merges the reports of all nodes into one. It shows a running collector if there is one. `None` stands for a node that did
-/// not answer.
+/// Merges the reports of all nodes into one. It shows a running collector if there is one. `None`
+/// stands for a node that did not answer.
 fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskReport {
     let mut lines = Vec::new();
     let mut shown: Option<TaskReport> = None;
@@ -81,24 +87,38 @@ fn of_all(nodes: impl Iterator<Item = (String, Option<TaskReport>)>) -> TaskRepo
         if report.state == TaskState::Idle && report.lines.is_empty() {
             lines.push(format!("{name}: no run since its daemon started"));
         } else {
-            lines.push(format!("{name}: {}; {}", report.state, report.lines.join("; ")));
+            lines.push(format!(
+                "{name}: {}; {}",
+                report.state,
+                report.lines.join("; ")
+            ));
         }
         if shown.as_ref().is_none_or(|s| s.state < report.state) {
             shown = Some(report);
         }
     }
-    let idle = TaskReport { schema_version: SCHEMA_VERSION, task: "gc".into(), ..TaskReport::default() };
-    TaskReport { lines, ..shown.unwrap_or(idle) }
+    let idle = TaskReport {
+        schema_version: SCHEMA_VERSION,
+        task: "gc".into(),
+        ..TaskReport::default()
+    };
+    TaskReport {
+        lines,
+        ..shown.unwrap_or(idle)
+    }
 }
 
 fn busy(name: &str) -> Failure {
-    Failure::new(format!("the collector is already running on {name}; see 'pulsar gc status'"))
+    Failure::new(format!(
+        "the collector is already running on {name}; see 'pulsar gc status'"
+    ))
 }
 
 impl Collector {
     /// Stops a run after its current step.
     pub fn stop(&self) {
-        self.state.send_if_modified(|s| s.running && !std::mem::replace(&mut s.stop, true));
+        self.state
+            .send_if_modified(|s| s.running && !std::mem::replace(&mut s.stop, true));
     }
 
     /// The state of the last run, and of the automatic sweeps.
@@ -108,8 +128,8 @@ impl Collector {
         report
     }
 
-    /// Handles a command. After a start it reports the progress until the run ends. If the client disconnects, the run
-    /// continues.
+    /// Handles a command. After a start it reports the progress until the run ends. If the client
+    /// disconnects, the run continues.
     ///
     /// # Errors
     /// If there is no such file system, or a run is in progress.
@@ -124,12 +144,27 @@ impl Collector {
         // The collector may run on any node.
         if action != TaskAction::Start {
             let answers = node.ask_all::<GcReply>(action).await;
-            return Ok(of_all(answers.into_iter().map(|(name, facts)| (name, facts.map(|reply| reply.gc)))));
+            return Ok(of_all(
+                answers
+                    .into_iter()
+                    .map(|(name, facts)| (name, facts.map(|reply| reply.gc))),
+            ));
         }
-        node.explaining(answers, |_| true, this.follow_run(node, name, dry_run, answers)).await
+        node.explaining(
+            answers,
+            |_| true,
+            this.follow_run(node, name, dry_run, answers),
+        )
+        .await
     }
 
-    async fn follow_run(self: Arc<Self>, node: &Arc<Node>, name: &str, dry_run: bool, answers: &Answers) -> Outcome<TaskReport> {
+    async fn follow_run(
+        self: Arc<Self>,
+        node: &Arc<Node>,
+        name: &str,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<TaskReport> {
         let mut states = self.state.subscribe();
         let (node, name) = (node.clone(), name.to_owned());
         in_full(async move { self.start(&node, &name, dry_run).await }).await?;
@@ -138,10 +173,17 @@ impl Collector {
             if !state.running {
                 return Ok(report(&state));
             }
-            let progress = Answer::Progress { text: state.fs, done: state.report.swept, total: state.report.blocks };
+            let progress = Answer::Progress {
+                text: state.fs,
+                done: state.report.swept,
+                total: state.report.blocks,
+            };
             // A slow client may miss steps, but not the end.
             let _ = answers.try_send(progress);
-            states.changed().await.map_err(|_| Failure::new("the daemon is stopping"))?;
+            states
+                .changed()
+                .await
+                .map_err(|_| Failure::new("the daemon is stopping"))?;
         }
     }
 
@@ -158,7 +200,12 @@ impl Collector {
     ///
     /// # Errors
     /// If there is no such file system, or a run is in progress.
-    pub async fn start(self: &Arc<Self>, node: &Arc<Node>, name: &str, dry_run: bool) -> Outcome<()> {
+    pub async fn start(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        name: &str,
+        dry_run: bool,
+    ) -> Outcome<()> {
         let known = Vec::from_iter(node.config().filesystems.values().map(|fs| fs.name.clone()));
         let name = match (name, &known[..]) {
             ("", [only]) => only.clone(),
@@ -172,9 +219,16 @@ impl Collector {
             if self.state.borrow().running {
                 return Err(busy(&name));
             }
-            self.state.send_replace(State { fs: name.clone(), running: true, dry_run, ..State::default() });
+            self.state.send_replace(State {
+                fs: name.clone(),
+                running: true,
+                dry_run,
+                ..State::default()
+            });
         }
-        let tokens = Self::task_lock(&fs, id, &name).await.inspect_err(|_| self.state.send_modify(|s| s.running = false));
+        let tokens = Self::task_lock(&fs, id, &name)
+            .await
+            .inspect_err(|_| self.state.send_modify(|s| s.running = false));
         if tokens.is_err() && !node.is_in_majority() {
             bail!("cannot start the collector: this node has no majority; see 'pulsar status'");
         }
@@ -182,12 +236,18 @@ impl Collector {
         let (this, weak) = (self.clone(), Arc::downgrade(node));
         node.spawn(async move {
             let _tokens = tokens;
-            let options = GcOptions { dry_run, ..GcOptions::default() };
+            let options = GcOptions {
+                dry_run,
+                ..GcOptions::default()
+            };
             let mut progress = |r: &GcReport| {
                 this.state.send_modify(|s| s.report = *r);
                 !this.state.borrow().stop
             };
-            let done = fs.for_purpose(sld::Purpose::Upkeep).collect(options, &mut progress).await;
+            let done = fs
+                .for_purpose(sld::Purpose::Upkeep)
+                .collect(options, &mut progress)
+                .await;
             this.state.send_modify(|s| {
                 s.running = false;
                 match &done {
@@ -210,9 +270,18 @@ mod tests {
     use super::*;
 
     fn ran(running: bool, failed: Option<&str>, swept: u64) -> TaskReport {
-        let report_of = GcReport { swept, ..GcReport::default() };
+        let report_of = GcReport {
+            swept,
+            ..GcReport::default()
+        };
         let failed = failed.map(String::from);
-        report(&State { fs: "data".into(), running, report: report_of, failed, ..State::default() })
+        report(&State {
+            fs: "data".into(),
+            running,
+            report: report_of,
+            failed,
+            ..State::default()
+        })
     }
 
     #[test]
@@ -221,11 +290,21 @@ mod tests {
         let names = || ["n1", "n2", "n3"].map(String::from).into_iter();
         let all = of_all(names().zip([Some(idle.clone()), Some(ran(true, None, 7)), None]));
         assert_eq!((all.state, all.done), (TaskState::Running, 7));
-        assert_eq!((&*all.lines[0], &*all.lines[2]), ("n1: no run since its daemon started", "n3: no answer"));
+        assert_eq!(
+            (&*all.lines[0], &*all.lines[2]),
+            ("n1: no run since its daemon started", "n3: no answer")
+        );
         assert!(all.lines[1].starts_with("n2: running; data: "));
-        let all = of_all(names().zip([Some(ran(false, None, 5)), Some(ran(false, Some("no"), 1)), Some(idle.clone())]));
+        let all = of_all(names().zip([
+            Some(ran(false, None, 5)),
+            Some(ran(false, Some("no"), 1)),
+            Some(idle.clone()),
+        ]));
         assert_eq!(all.state, TaskState::Failed);
-        assert_eq!(of_all(names().zip([Some(idle.clone()), None, Some(idle)])).state, TaskState::Idle);
+        assert_eq!(
+            of_all(names().zip([Some(idle.clone()), None, Some(idle)])).state,
+            TaskState::Idle
+        );
     }
 
     #[test]

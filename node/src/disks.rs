@@ -1,4 +1,5 @@
-//! This node's disks: it adds them to the cluster, reports those that it lacks, and takes back those that work again.
+//! This node's disks: it adds them to the cluster, reports those that it lacks, and takes back
+//! those that work again.
 //!
 //! Invariant: the node keeps proposing each of its disks until the configuration contains it.
 
@@ -26,31 +27,47 @@ pub struct Device {
 }
 
 impl Node {
-    /// Reports to the cluster that a disk of this node is not served, because epochs wait for every disk that they count on.
+    /// Reports to the cluster that a disk of this node is not served, because epochs wait for every
+    /// disk that they count on.
     pub(crate) async fn give_up(&self, disk: DiskId) {
-        let text = format!("cannot open disk {disk} of this node: the cluster continues without it");
+        let text =
+            format!("cannot open disk {disk} of this node: the cluster continues without it");
         self.events.add(Kind::DiskFault, true, text);
         if let Err(e) = self.commit(Command::DiskMissing { disk }).await {
             tracing::error!("cannot tell the cluster to continue without disk {disk}: {e}");
         }
     }
 
-    /// Asks the cluster to readmit working disks that it has excluded. With `failed`, also includes failed disks.
+    /// Asks the cluster to readmit working disks that it has excluded. With `failed`, also includes
+    /// failed disks.
     pub(crate) async fn take_back(&self, failed: bool) {
         let config = self.config();
         let is_out = |disk: &DiskId| config.disks.get(disk).is_some_and(|d| d.is_out());
-        if !config.disks.iter().any(|(id, d)| d.node == self.cluster.local() && is_out(id)) {
+        if !config
+            .disks
+            .iter()
+            .any(|(id, d)| d.node == self.cluster.local() && is_out(id))
+        {
             return;
         }
         let works = |d: &mirror::DiskStatus| !d.faulted && !d.silent && d.no_space.is_none();
-        for disk in self.mirror.status().disks.into_iter().filter(works).map(|d| d.disk) {
+        for disk in self
+            .mirror
+            .status()
+            .disks
+            .into_iter()
+            .filter(works)
+            .map(|d| d.disk)
+        {
             let back = match config.disks.get(&disk).map(|d| d.health) {
                 Some(DiskHealth::Missing) => Command::DiskFound { disk },
                 Some(DiskHealth::Failed) if failed => Command::DiskRestored { disk },
                 _ => continue,
             };
             if let Err(e) = self.commit(back).await {
-                tracing::warn!("disk {disk} is present, but the cluster does not use it again: {e}");
+                tracing::warn!(
+                    "disk {disk} is present, but the cluster does not use it again: {e}"
+                );
             }
         }
     }
@@ -58,33 +75,51 @@ impl Node {
     /// Whether all responding disks of this node have space for a copy of a configuration.
     pub(crate) async fn has_space_for(&self, config: &Config) -> bool {
         for device in self.mirror.devices() {
-            if tokio::time::timeout(RETRY, config_copy::has_space(&*device, config)).await == Ok(false) {
+            if tokio::time::timeout(RETRY, config_copy::has_space(&*device, config)).await
+                == Ok(false)
+            {
                 return false;
             }
         }
         true
     }
 
-    /// Records that a disk named in the settings cannot be used. Events and status put its name before `why`.
+    /// Records that a disk named in the settings cannot be used. Events and status put its name
+    /// before `why`.
     pub fn disk_failed(&self, name: String, why: String) {
-        self.events.add(Kind::DiskFault, true, format!("cannot use disk {name}: {why}"));
+        self.events.add(
+            Kind::DiskFault,
+            true,
+            format!("cannot use disk {name}: {why}"),
+        );
         self.disk_errors.lock().push((name, why));
     }
 
     /// Adds a disk to the cluster and serves it.
     pub async fn add_device(&self, device: Device) -> Outcome<DiskId> {
-        let Device { name, uuid, blocks, disk } = device;
+        let Device {
+            name,
+            uuid,
+            blocks,
+            disk,
+        } = device;
         let node = self.cluster.local();
         self.own.lock().insert(uuid, None);
         self.paths.lock().insert(uuid, name.clone());
-        // Before that, this node may know an old configuration, from before it had this disk or had joined.
+        // Before that, this node may know an old configuration, from before it had this disk or had
+        // joined.
         let is_member = self.cluster.view().wait_for(|view| view.member).await;
         is_member.context(|| format!("disk {name}"))?;
         let applied = match disk_id(&self.config(), node, &uuid) {
             Some(id) => Applied::Disk(id),
-            None => self.commit(Command::DiskAdd { node, uuid, blocks }).await.inspect_err(|_| self.disown(&uuid))?,
+            None => self
+                .commit(Command::DiskAdd { node, uuid, blocks })
+                .await
+                .inspect_err(|_| self.disown(&uuid))?,
         };
-        let Applied::Disk(id) = applied else { bail!("disk {name}: unexpected reply from the cluster: {applied:?}") };
+        let Applied::Disk(id) = applied else {
+            bail!("disk {name}: unexpected reply from the cluster: {applied:?}")
+        };
         if let Err(e) = self.mirror.add_open(id, disk) {
             self.give_up(id).await;
             return Err(e).context(|| name);
@@ -108,17 +143,26 @@ impl Node {
 
     /// Forgets a disk that this node was about to serve.
     pub(crate) fn disown(&self, uuid: &[u8; 16]) {
-        self.own.lock().retain(|own, id| own != uuid || id.is_some());
+        self.own
+            .lock()
+            .retain(|own, id| own != uuid || id.is_some());
     }
 
     /// Identities of this node's disks that have left the cluster.
     pub fn retired(&self, config: &Config) -> Vec<[u8; 16]> {
-        self.own.lock().keys().filter(|uuid| config.retired.contains(*uuid)).copied().collect()
+        self.own
+            .lock()
+            .keys()
+            .filter(|uuid| config.retired.contains(*uuid))
+            .copied()
+            .collect()
     }
 
     /// Stops serving a disk that has left the cluster.
     pub async fn close_device(&self, uuid: &[u8; 16]) {
-        let Some(Some(id)) = self.own.lock().remove(uuid) else { return };
+        let Some(Some(id)) = self.own.lock().remove(uuid) else {
+            return;
+        };
         self.mirror.remove_disk(id).await;
     }
 
@@ -133,8 +177,9 @@ impl Node {
     /// If it belongs to another node, or has not failed.
     pub fn replaceable(&self, old: DiskId) -> Outcome<[u8; 16]> {
         let config = self.config();
-        let disk =
-            config.disks.get(&old).ok_or_else(|| Failure::new(format!("there is no disk {old}; see 'pulsar disk list'")))?;
+        let disk = config.disks.get(&old).ok_or_else(|| {
+            Failure::new(format!("there is no disk {old}; see 'pulsar disk list'"))
+        })?;
         if disk.node != self.cluster.local() {
             let name = status::node_name(&config, disk.node);
             bail!("{old} is a disk of node {name}: replace it there");
@@ -150,29 +195,51 @@ impl Node {
         let new = disk_id(&self.config(), self.cluster.local(), uuid)
             .ok_or_else(|| Failure::new("the cluster does not know the new disk yet; try again"))?;
         if let Err(refusal) = self.propose(Command::DiskReplace { old, new }).await {
-            // The pool may have used the new disk already. It then finds other places for the old disk's copies.
+            // The pool may have used the new disk already. It then finds other places for the old
+            // disk's copies.
             let config = self.config();
-            let pooled = config.mirrors.values().filter(|mirror| config.limit_of(mirror.fs).is_some());
-            if pooled.flat_map(|mirror| &mirror.members).all(|copy| copy.disk != new) {
+            let pooled = config
+                .mirrors
+                .values()
+                .filter(|mirror| config.limit_of(mirror.fs).is_some());
+            if pooled
+                .flat_map(|mirror| &mirror.members)
+                .all(|copy| copy.disk != new)
+            {
                 return Err(refusal);
             }
-            self.propose(Command::DiskLeave { disk: old, leave: true }).await?;
+            self.propose(Command::DiskLeave {
+                disk: old,
+                leave: true,
+            })
+            .await?;
         }
-        self.events.add(Kind::DiskAdded, false, format!("disk {new} replaces the failed disk {old}"));
+        self.events.add(
+            Kind::DiskAdded,
+            false,
+            format!("disk {new} replaces the failed disk {old}"),
+        );
         Ok(())
     }
 }
 
-/// This node's disks that are in the configuration but no longer present. Writes go to all current copies, so an unserved disk
-/// would block them forever.
+/// This node's disks that are in the configuration but no longer present. Writes go to all current
+/// copies, so an unserved disk would block them forever.
 fn missing(config: &Config, node: NodeId, own: &BTreeMap<[u8; 16], Option<DiskId>>) -> Vec<DiskId> {
-    let here = config.disks.iter().filter(|(_, d)| d.node == node && !d.is_out() && !own.contains_key(&d.uuid));
+    let here = config
+        .disks
+        .iter()
+        .filter(|(_, d)| d.node == node && !d.is_out() && !own.contains_key(&d.uuid));
     here.map(|(id, _)| *id).collect()
 }
 
 /// Finds a node's disk by its identity. If the disk belongs to another node, adding it is refused.
 pub(crate) fn disk_id(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
-    config.disks.iter().find(|(_, d)| d.uuid == *uuid && d.node == node).map(|(id, _)| *id)
+    config
+        .disks
+        .iter()
+        .find(|(_, d)| d.uuid == *uuid && d.node == node)
+        .map(|(id, _)| *id)
 }
 
 /// Keeps the configuration in step with this node's disks, until the node stops.
@@ -180,12 +247,17 @@ pub(crate) async fn follow(weak: Weak<Node>, mut views: watch::Receiver<Arc<View
     if views.wait_for(|view| view.member).await.is_err() {
         return;
     }
-    // A restart gives failed disks another chance. A command from this node's last incarnation may arrive at any time. It can report
-    // again that a disk is missing, or adopt one that has moved on.
+    // A restart gives failed disks another chance. A command from this node's last incarnation may
+    // arrive at any time. It can report again that a disk is missing, or adopt one that has moved
+    // on.
     let mut is_first = true;
     while let Some(node) = weak.upgrade() {
         node.was_member.store(true, Ordering::Relaxed);
-        let missing = missing(&views.borrow_and_update().config, node.cluster.local(), &node.own.lock());
+        let missing = missing(
+            &views.borrow_and_update().config,
+            node.cluster.local(),
+            &node.own.lock(),
+        );
         for disk in missing {
             node.give_up(disk).await;
         }
@@ -208,6 +280,9 @@ mod tests {
         let own = BTreeMap::from([(config.disks[&DiskId(2)].uuid, None)]);
         assert!(missing(&config, NodeId(2), &own).is_empty());
         config.disks.get_mut(&DiskId(2)).unwrap().health = DiskHealth::Failed;
-        assert!(missing(&config, NodeId(2), &BTreeMap::new()).is_empty(), "known already");
+        assert!(
+            missing(&config, NodeId(2), &BTreeMap::new()).is_empty(),
+            "known already"
+        );
     }
 }

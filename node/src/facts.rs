@@ -2,8 +2,9 @@
 
 use crate::node::Node;
 use crate::questions::{
-    DeadReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply, NodeFacts, PromiseReply, Question,
-    Reply, ScrubFacts, ScrubReply, ServicesReply, SnapshotReply, UsedReply,
+    DeadReply, Envelope, GcReply, GrantsReply, Heard, HoldersReply, LocksReply, LossesReply,
+    NodeFacts, PromiseReply, Question, Reply, ScrubFacts, ScrubReply, ServicesReply, SnapshotReply,
+    UsedReply,
 };
 use crate::report::answer::{TaskAction, Waits, Work};
 use crate::report::status::{Build, DiskFacts, Facts, MountInfo, SCHEMA_VERSION, SpaceUse, Status};
@@ -19,7 +20,8 @@ use tokio::task::JoinSet;
 
 /// How long a report waits for facts from other nodes.
 const PEERS_TIME_MAX: Duration = Duration::from_millis(600);
-/// A daemon that is not in the majority after this time counts as cut off. Admission can wait for the old daemon's lease.
+/// A daemon that is not in the majority after this time counts as cut off. Admission can wait for
+/// the old daemon's lease.
 const STARTING_MAX: Duration = Duration::from_secs(15);
 
 /// The most removed directories in one reply.
@@ -28,8 +30,13 @@ const DEAD_MAX: usize = 16_384;
 impl Node {
     /// The removed directories that the kernel of any node still holds.
     pub async fn dead_directories(&self, fs: cluster::FsId) -> BTreeSet<fs::Ino> {
-        let replies = self.ask::<DeadReply>(&Vec::from_iter(self.config().up()), fs).await;
-        replies.into_iter().flat_map(|(_, reply)| reply.dead).collect()
+        let replies = self
+            .ask::<DeadReply>(&Vec::from_iter(self.config().up()), fs)
+            .await;
+        replies
+            .into_iter()
+            .flat_map(|(_, reply)| reply.dead)
+            .collect()
     }
 
     /// Answers a question of another node.
@@ -40,18 +47,46 @@ impl Node {
                 if action == TaskAction::Start {
                     self.mirror.scrub();
                 }
-                let ScrubReport { running, finished, looked, blocks, checked, repaired, unrepaired, .. } =
-                    self.mirror.status().scrub;
-                ScrubReply { scrub: ScrubFacts { running, finished, looked, blocks, checked, repaired, unrepaired } }.seal()
+                let ScrubReport {
+                    running,
+                    finished,
+                    looked,
+                    blocks,
+                    checked,
+                    repaired,
+                    unrepaired,
+                    ..
+                } = self.mirror.status().scrub;
+                ScrubReply {
+                    scrub: ScrubFacts {
+                        running,
+                        finished,
+                        looked,
+                        blocks,
+                        checked,
+                        repaired,
+                        unrepaired,
+                    },
+                }
+                .seal()
             }
             Question::Gc(action) => {
                 if action == TaskAction::Stop {
                     self.collector.stop();
                 }
-                GcReply { gc: self.collector.report() }.seal()
+                GcReply {
+                    gc: self.collector.report(),
+                }
+                .seal()
             }
-            Question::Locks => LocksReply { locks: self.local_locks() }.seal(),
-            Question::Losses => LossesReply { losses: self.local_losses() }.seal(),
+            Question::Locks => LocksReply {
+                locks: self.local_locks(),
+            }
+            .seal(),
+            Question::Losses => LossesReply {
+                losses: self.local_losses(),
+            }
+            .seal(),
             Question::HearOfLosses(marks) => {
                 self.hear_of_losses(&marks);
                 Heard {}.seal()
@@ -59,11 +94,26 @@ impl Node {
             Question::Promise(promise) => {
                 let exists = self.config().filesystems.contains_key(&promise.fs);
                 // This opens the disk, so the promise also binds a later mount.
-                PromiseReply { idle: exists.then(|| self.sld.disk(promise.fs).promise(&promise)).flatten() }.seal()
+                PromiseReply {
+                    idle: exists
+                        .then(|| self.sld.disk(promise.fs).promise(&promise))
+                        .flatten(),
+                }
+                .seal()
             }
-            Question::GrantsAfter(epoch) => GrantsReply { grants: self.locks.grants_after(epoch), knows_uses: true }.seal(),
-            Question::UsedAfter(question) => UsedReply { used: self.sld.used_after(&question) }.seal(),
-            Question::Holders(objects) => HoldersReply { holders: self.holders(&objects) }.seal(),
+            Question::GrantsAfter(epoch) => GrantsReply {
+                grants: self.locks.grants_after(epoch),
+                knows_uses: true,
+            }
+            .seal(),
+            Question::UsedAfter(question) => UsedReply {
+                used: self.sld.used_after(&question),
+            }
+            .seal(),
+            Question::Holders(objects) => HoldersReply {
+                holders: self.holders(&objects),
+            }
+            .seal(),
             Question::Services(_) => ServicesReply::default().seal(),
             Question::Target(_) => crate::questions::TargetReply::default().seal(),
             Question::SnapshotPoint(_) => SnapshotReply::default().seal(),
@@ -79,28 +129,68 @@ impl Node {
     /// The facts that only this node knows.
     fn facts(&self) -> NodeFacts {
         let (status, config) = (self.mirror.status(), self.config());
-        let copies = status.disks.iter().flat_map(|disk| disk.copies.iter().map(|copy| (disk.disk, copy)));
-        let full_disks = status.disks.iter().filter_map(|d| Some((format!("disk {}", d.disk), d.no_space.clone()?)));
-        let full_state = self.state_lacks_space.lock().clone().map(|why| ("the state directory".to_owned(), why));
-        let path = |disk: &cluster::DiskId| self.paths.lock().get(&config.disks.get(disk)?.uuid).cloned();
-        let facts_of = |d: &mirror::DiskStatus| DiskFacts { path: path(&d.disk), errors: Some(d.errors), buffered: d.buffered };
+        let copies = status
+            .disks
+            .iter()
+            .flat_map(|disk| disk.copies.iter().map(|copy| (disk.disk, copy)));
+        let full_disks = status
+            .disks
+            .iter()
+            .filter_map(|d| Some((format!("disk {}", d.disk), d.no_space.clone()?)));
+        let full_state = self
+            .state_lacks_space
+            .lock()
+            .clone()
+            .map(|why| ("the state directory".to_owned(), why));
+        let path = |disk: &cluster::DiskId| {
+            self.paths
+                .lock()
+                .get(&config.disks.get(disk)?.uuid)
+                .cloned()
+        };
+        let facts_of = |d: &mirror::DiskStatus| DiskFacts {
+            path: path(&d.disk),
+            errors: Some(d.errors),
+            buffered: d.buffered,
+        };
         let level = self.host.level();
         NodeFacts {
             level,
-            build: Build { version: Some(env!("CARGO_PKG_VERSION").into()), commit: Some(self.host.commit().into()) },
+            build: Build {
+                version: Some(env!("CARGO_PKG_VERSION").into()),
+                commit: Some(self.host.commit().into()),
+            },
             knows_pool: level >= Level::POOL,
             knows_shrinking: level >= Level::SHRINKING,
             knows_safeguards: level >= Level::SAFEGUARDS,
-            resync: copies.filter_map(|(disk, copy)| Some(resyncs::progress_of(copy.mirror.0, disk.0, &copy.resync?))).collect(),
-            disks: status.disks.iter().map(|d| (d.disk.0, facts_of(d))).collect(),
+            resync: copies
+                .filter_map(|(disk, copy)| {
+                    Some(resyncs::progress_of(copy.mirror.0, disk.0, &copy.resync?))
+                })
+                .collect(),
+            disks: status
+                .disks
+                .iter()
+                .map(|d| (d.disk.0, facts_of(d)))
+                .collect(),
             disk_errors: self.disk_errors.lock().clone(),
-            silent: status.disks.iter().filter(|d| d.silent).map(|d| d.disk.0).collect(),
+            silent: status
+                .disks
+                .iter()
+                .filter(|d| d.silent)
+                .map(|d| d.disk.0)
+                .collect(),
             no_space: full_disks.chain(full_state).collect(),
             blocked: self.local_blocked(),
             findings: self.cluster.findings(),
             loss_marks: Some(self.losses.marks()),
             mounts: self.own_mounts(),
-            waits: self.sld.waits().into_iter().map(|(waits, held, times)| (waits.0, held.0, times)).collect(),
+            waits: self
+                .sld
+                .waits()
+                .into_iter()
+                .map(|(waits, held, times)| (waits.0, held.0, times))
+                .collect(),
             lost_block: self.lost_blocks.first(),
             progress: self.progress(),
         }
@@ -108,13 +198,24 @@ impl Node {
 
     /// The mounts that this node serves.
     pub(crate) fn own_mounts(&self) -> Vec<MountInfo> {
-        self.mounted.get().map(|mounted| mounted()).unwrap_or_default()
+        self.mounted
+            .get()
+            .map(|mounted| mounted())
+            .unwrap_or_default()
     }
 
-    /// Whether this daemon has just started, and still waits for its first lease. The lease follows the membership.
+    /// Whether this daemon has just started, and still waits for its first lease. The lease follows
+    /// the membership.
     fn is_starting(&self) -> bool {
-        let (was_member, is_member) = (self.was_member.load(Ordering::Relaxed), self.cluster.view().borrow().member);
-        let is_entering = if is_member { self.cluster.lease_until() == cluster::Instant(0) } else { !was_member };
+        let (was_member, is_member) = (
+            self.was_member.load(Ordering::Relaxed),
+            self.cluster.view().borrow().member,
+        );
+        let is_entering = if is_member {
+            self.cluster.lease_until() == cluster::Instant(0)
+        } else {
+            !was_member
+        };
         is_entering && self.cluster.now().since(self.started) < STARTING_MAX
     }
 
@@ -127,7 +228,16 @@ impl Node {
         let lease_valid = self.cluster.lease_valid();
         let ((leader, quorums), now_s) = ((self.deciders)(), self.wall_seconds());
         let uptime_s = self.cluster.now().since(self.started).as_secs();
-        let mut facts = Facts { lease_valid, is_starting, leader, quorums, mounts, uptime_s, now_s, ..Facts::default() };
+        let mut facts = Facts {
+            lease_valid,
+            is_starting,
+            leader,
+            quorums,
+            mounts,
+            uptime_s,
+            now_s,
+            ..Facts::default()
+        };
         for id in config.filesystems.keys() {
             let disk = self.sld.disk(*id).status();
             facts.dirty_bytes += disk.dirty_bytes;
@@ -136,33 +246,73 @@ impl Node {
         let me = self.cluster.local();
         let others: Vec<NodeId> = config.up().into_iter().filter(|n| *n != me).collect();
         let peers = async {
-            let asked = if view.member && lease_valid { &others[..] } else { &[] };
-            self.ask_within::<NodeFacts>(asked, (), PEERS_TIME_MAX).await
+            let asked = if view.member && lease_valid {
+                &others[..]
+            } else {
+                &[]
+            };
+            self.ask_within::<NodeFacts>(asked, (), PEERS_TIME_MAX)
+                .await
         };
-        let space = async { if view.member && lease_valid { self.space(config).await } else { BTreeMap::new() } };
-        let (peers, space, unhealable) = tokio::join!(peers, space, self.outlook.unhealable(&*self.host, &view.config));
+        let space = async {
+            if view.member && lease_valid {
+                self.space(config).await
+            } else {
+                BTreeMap::new()
+            }
+        };
+        let (peers, space, unhealable) = tokio::join!(
+            peers,
+            space,
+            self.outlook.unhealable(&*self.host, &view.config)
+        );
         (facts.space, facts.unhealable) = (space, unhealable);
         let unheard = others.iter().filter(|node| !peers.contains_key(node));
-        facts.stalls.extend(unheard.filter_map(|node| self.stalls.heard(*node, self.cluster.now())).flat_map(|last| last.stalls));
+        facts.stalls.extend(
+            unheard
+                .filter_map(|node| self.stalls.heard(*node, self.cluster.now()))
+                .flat_map(|last| last.stalls),
+        );
         for (node, known) in peers.into_iter().chain([(me, self.facts())]) {
             facts.resync.extend(known.resync);
             facts.stalls.extend(known.progress.stalls);
             if node == me {
                 facts.stalled_s = known.progress.stalled_s;
             }
-            facts.disk_errors.extend(known.disk_errors.into_iter().map(|(name, why)| (node, name, why)));
+            facts.disk_errors.extend(
+                known
+                    .disk_errors
+                    .into_iter()
+                    .map(|(name, why)| (node, name, why)),
+            );
             facts.lost_block = facts.lost_block.or(known.lost_block);
-            known.loss_marks.iter().for_each(|marks| self.hear_of_losses(marks));
+            known
+                .loss_marks
+                .iter()
+                .for_each(|marks| self.hear_of_losses(marks));
             facts.blocked.extend(known.blocked);
             facts.disks.extend(known.disks);
             facts.silent.extend(known.silent);
             facts.builds.insert(node, known.build);
             facts.findings.insert(node, known.findings);
-            facts.no_space.extend(known.no_space.into_iter().map(|(what, why)| (node, what, why)));
+            facts.no_space.extend(
+                known
+                    .no_space
+                    .into_iter()
+                    .map(|(what, why)| (node, what, why)),
+            );
         }
         facts.name = self.name.get().cloned();
-        facts.losses = self.losses.marks().open().map(|(_, loss)| loss.clone()).collect();
-        Status { page: self.page.get().cloned(), ..status::assess(&view, &facts) }
+        facts.losses = self
+            .losses
+            .marks()
+            .open()
+            .map(|(_, loss)| loss.clone())
+            .collect();
+        Status {
+            page: self.page.get().cloned(),
+            ..status::assess(&view, &facts)
+        }
     }
 
     /// Used and free space. File systems that do not answer in time are left out.
@@ -170,10 +320,26 @@ impl Node {
         let mut asking = JoinSet::new();
         for (id, fs) in config.filesystems.iter().filter(|(_, fs)| fs.formatted) {
             let (disk, name) = (self.sld.disk(*id), fs.name.clone());
-            asking.spawn(async move { (name, tokio::time::timeout(PEERS_TIME_MAX, disk.usage()).await) });
+            asking.spawn(async move {
+                (
+                    name,
+                    tokio::time::timeout(PEERS_TIME_MAX, disk.usage()).await,
+                )
+            });
         }
-        let known = |(name, usage)| if let Ok(Ok(usage)) = usage { Some((name, SpaceUse::of(usage))) } else { None };
-        asking.join_all().await.into_iter().filter_map(known).collect()
+        let known = |(name, usage)| {
+            if let Ok(Ok(usage)) = usage {
+                Some((name, SpaceUse::of(usage)))
+            } else {
+                None
+            }
+        };
+        asking
+            .join_all()
+            .await
+            .into_iter()
+            .filter_map(known)
+            .collect()
     }
 
     /// Counts this node's work since its daemon started, and the waits of nodes for each other.
@@ -181,20 +347,37 @@ impl Node {
         let config = self.config();
         let mut waits: BTreeMap<(u32, u32), u64> = BTreeMap::new();
         let nodes: Vec<NodeId> = config.up().into_iter().collect();
-        let facts = self.ask_within::<NodeFacts>(&nodes, (), PEERS_TIME_MAX).await;
+        let facts = self
+            .ask_within::<NodeFacts>(&nodes, (), PEERS_TIME_MAX)
+            .await;
         let asked: Vec<u32> = facts.keys().map(|node| node.0).collect();
         for (waiter, holder, times) in facts.into_values().flat_map(|known| known.waits) {
             *waits.entry((waiter, holder)).or_default() += times;
         }
         let name = |node: u32| status::node_name(&config, NodeId(node));
-        let waits = waits.into_iter().map(|((node, held), times)| Waits { node: name(node), held_by: name(held), times });
-        let layers =
-            [fs::meters::ALL, sld::meters::ALL, sld::meters::cache::ALL, mirror::meters::ALL, mirror::meters::disks::ALL];
+        let waits = waits.into_iter().map(|((node, held), times)| Waits {
+            node: name(node),
+            held_by: name(held),
+            times,
+        });
+        let layers = [
+            fs::meters::ALL,
+            sld::meters::ALL,
+            sld::meters::cache::ALL,
+            mirror::meters::ALL,
+            mirror::meters::disks::ALL,
+        ];
         Work {
             schema_version: SCHEMA_VERSION,
             node: name(self.cluster.local().0),
-            uptime_ms: u64::try_from(self.cluster.now().since(self.started).as_millis()).unwrap_or(u64::MAX),
-            meters: layers.iter().chain([&cluster::shell::meters::ALL]).flat_map(|all| all.iter()).map(|m| m.read()).collect(),
+            uptime_ms: u64::try_from(self.cluster.now().since(self.started).as_millis())
+                .unwrap_or(u64::MAX),
+            meters: layers
+                .iter()
+                .chain([&cluster::shell::meters::ALL])
+                .flat_map(|all| all.iter())
+                .map(|m| m.read())
+                .collect(),
             waits: waits.collect(),
             asked: asked.into_iter().map(name).collect(),
         }

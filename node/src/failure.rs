@@ -1,4 +1,5 @@
-//! Why a command failed. The message tells a person what happened, to what, and what to do. It comes with the exit code.
+//! Why a command failed. The message tells a person what happened, to what, and what to do. It
+//! comes with the exit code.
 
 use std::fmt;
 
@@ -33,7 +34,11 @@ pub enum Cause {
 impl Failure {
     /// A failure with exit code 1.
     pub fn new(message: impl Into<String>) -> Self {
-        Failure { message: message.into(), code: 1, cause: None }
+        Failure {
+            message: message.into(),
+            code: 1,
+            cause: None,
+        }
     }
 
     /// The same failure with another exit code.

@@ -20,11 +20,18 @@ impl Node {
         loop {
             let config = self.config();
             let is_enough = config.level >= level;
-            if config.level >= Level::OWN || is_enough && config.nodes.values().any(|node| !node.up) {
+            if config.level >= Level::OWN || is_enough && config.nodes.values().any(|node| !node.up)
+            {
                 return Ok(());
             }
-            let facts = self.ask::<NodeFacts>(&Vec::from_iter(config.up()), ()).await;
-            let behind = config.nodes.iter().filter(|(id, _)| facts.get(id).is_none_or(|facts| facts.level() <= config.level));
+            let facts = self
+                .ask::<NodeFacts>(&Vec::from_iter(config.up()), ())
+                .await;
+            let behind = config.nodes.iter().filter(|(id, _)| {
+                facts
+                    .get(id)
+                    .is_none_or(|facts| facts.level() <= config.level)
+            });
             let behind: Vec<&str> = behind.map(|(_, node)| &*node.name).collect();
             let version = match level {
                 _ if behind.is_empty() => {
@@ -37,12 +44,18 @@ impl Node {
                 Level::PLANNER => "a version that knows labels",
                 Level::CALLS => "a version that knows 'pulsar kv'",
                 Level::SNAPSHOTS => "a version that knows snapshots",
-                Level::HOLDS => "a version that knows holds, replicas with roles and the new options of services",
+                Level::HOLDS => {
+                    "a version that knows holds, replicas with roles and the new options of \
+                     services"
+                }
                 Level::SHARING => "a version that keeps its cache across hand-overs",
                 Level::TENANCIES => "a version that knows volumes",
                 _ => "a version that knows reserves",
             };
-            bail!("this needs {version} on all nodes; upgrade or start {}", behind.join(", "));
+            bail!(
+                "this needs {version} on all nodes; upgrade or start {}",
+                behind.join(", ")
+            );
         }
     }
 
@@ -50,7 +63,10 @@ impl Node {
         let mut views = self.cluster().view();
         // A busy node may miss a question, and the configuration may then stay the same for months.
         while self.require(Level::OWN).await.is_err()
-            && !matches!(tokio::time::timeout(ASK_AGAIN, views.changed()).await, Ok(Err(_)))
+            && !matches!(
+                tokio::time::timeout(ASK_AGAIN, views.changed()).await,
+                Ok(Err(_))
+            )
         {}
     }
 }

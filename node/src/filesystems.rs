@@ -24,26 +24,53 @@ impl Node {
     /// # Errors
     /// If there is none of that name, or it is damaged. Without a majority this waits.
     pub async fn filesystem(&self, name: &str) -> Outcome<(FsId, Arc<FileSystem>)> {
-        let known = |view: &View| view.config.fs_named(name).filter(|(_, f)| f.formatted).map(|(id, _)| id);
+        let known = |view: &View| {
+            view.config
+                .fs_named(name)
+                .filter(|(_, f)| f.formatted)
+                .map(|(id, _)| id)
+        };
         let mut views = self.cluster.view();
         // Before this node is a member, it does not know which file systems there are.
-        views.wait_for(|v| v.member || known(v).is_some()).await.context(|| format!("cannot open {name}"))?;
+        views
+            .wait_for(|v| v.member || known(v).is_some())
+            .await
+            .context(|| format!("cannot open {name}"))?;
         // Another node may have just created the file system.
-        let found = tokio::time::timeout(NEWS_TIME_MAX, views.wait_for(|v| known(v).is_some())).await;
-        let Some(id) = found.ok().and_then(Result::ok).and_then(|()| known(&views.borrow())) else {
+        let found =
+            tokio::time::timeout(NEWS_TIME_MAX, views.wait_for(|v| known(v).is_some())).await;
+        let Some(id) = found
+            .ok()
+            .and_then(Result::ok)
+            .and_then(|()| known(&views.borrow()))
+        else {
             let config = self.config();
-            let names: Vec<&str> = config.filesystems.values().filter(|f| f.formatted).map(|f| f.name.as_str()).collect();
+            let names: Vec<&str> = config
+                .filesystems
+                .values()
+                .filter(|f| f.formatted)
+                .map(|f| f.name.as_str())
+                .collect();
             let there = if names.is_empty() {
                 "it has none; make one with 'pulsar mkfs NAME'".into()
             } else {
                 format!("it has: {}", names.join(", "))
             };
-            bail!("there is no file system {name} in cluster {}; {there}", config.name);
+            bail!(
+                "there is no file system {name} in cluster {}; {there}",
+                config.name
+            );
         };
         let open = self.open.lock().entry(id).or_default().clone();
         let opened = open.get_or_try_init(async || {
             let host = self.host.clone();
-            let fs = Arc::new(FileSystem::mount(Arc::new(self.sld.disk(id)), Arc::new(move || time(host.wall_ns()))).await?);
+            let fs = Arc::new(
+                FileSystem::mount(
+                    Arc::new(self.sld.disk(id)),
+                    Arc::new(move || time(host.wall_ns())),
+                )
+                .await?,
+            );
             fs.on_recall(self.recaller(id));
             self.sld.disk(id).on_lack(self.announcer(Notice::Free(id)));
             self.spawn(prefetch(fs.clone(), id, self.cluster.view()));
@@ -54,15 +81,22 @@ impl Node {
     }
 
     pub(crate) fn opened(&self) -> Vec<Arc<FileSystem>> {
-        self.open.lock().values().filter_map(|fs| fs.get().cloned()).collect()
+        self.open
+            .lock()
+            .values()
+            .filter_map(|fs| fs.get().cloned())
+            .collect()
     }
 
     /// Closes file systems that were deleted.
     pub fn close_deleted(&self, config: &Config) {
-        self.open.lock().retain(|fs, _| config.filesystems.contains_key(fs));
+        self.open
+            .lock()
+            .retain(|fs, _| config.filesystems.contains_key(fs));
     }
 
-    /// Flushes all data written on this node. The programs that wrote the data get any loss reports, not the caller.
+    /// Flushes all data written on this node. The programs that wrote the data get any loss
+    /// reports, not the caller.
     pub async fn write_back(&self) {
         for fs in self.opened() {
             if let Err(error) = fs.sync().await {
@@ -73,7 +107,9 @@ impl Node {
 
     /// Gives the space of this node's removed files to all nodes.
     pub(crate) async fn free_for_others(&self, id: FsId) {
-        let Some(fs) = self.open.lock().get(&id).and_then(|fs| fs.get().cloned()) else { return };
+        let Some(fs) = self.open.lock().get(&id).and_then(|fs| fs.get().cloned()) else {
+            return;
+        };
         let disk = self.sld.disk(id);
         fs.free_for_others().await;
         // This fails only while the node stops, and the stop flushes everything.
@@ -88,7 +124,8 @@ impl Node {
     /// Flushes all data written on this node.
     ///
     /// # Errors
-    /// If some of the data was lost. That is reported once, because no other caller flushes the disks in this way.
+    /// If some of the data was lost. That is reported once, because no other caller flushes the
+    /// disks in this way.
     pub async fn sync(&self) -> Outcome<()> {
         let mut synced = Ok(());
         for fs in self.opened() {

@@ -6,7 +6,8 @@ use std::io;
 
 /// The machine of a node.
 pub trait Host: Send + Sync {
-    /// Nanoseconds since 1970. The clock may jump, so only events, schedules and file timestamps use it.
+    /// Nanoseconds since 1970. The clock may jump, so only events, schedules and file timestamps
+    /// use it.
     fn wall_ns(&self) -> u64;
 
     /// Random bytes, for identities and the key of the name hash.
@@ -21,13 +22,15 @@ pub trait Host: Send + Sync {
     /// Replaces such a file atomically and durably.
     fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>>;
 
-    /// Runs a long computation where it holds up no other work. It begins at once, and the future resolves at its end.
+    /// Runs a long computation where it holds up no other work. It begins at once, and the future
+    /// resolves at its end.
     fn compute(&self, job: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
         job();
         Box::pin(std::future::ready(()))
     }
 
-    /// The feature level that the node reports. The simulator plays older programs with a lower one.
+    /// The feature level that the node reports. The simulator plays older programs with a lower
+    /// one.
     fn level(&self) -> Level {
         Level::OWN
     }

@@ -1,4 +1,5 @@
-//! `node`: composes the layers into a node, and holds their upkeep. It uses no socket, file, thread or FUSE.
+//! `node`: composes the layers into a node, and holds their upkeep. It uses no socket, file, thread
+//! or FUSE.
 //!
 //! The daemon and the simulator start the same [`Node`], each from its own [`Parts`].
 //!

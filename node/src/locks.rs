@@ -1,4 +1,5 @@
-//! Collects the file locks of all nodes. Each node names its processes, and the node that asks names the files.
+//! Collects the file locks of all nodes. Each node names its processes, and the node that asks
+//! names the files.
 
 use crate::node::Node;
 use crate::questions::LocksReply;
@@ -20,7 +21,9 @@ impl Node {
     pub(crate) fn local_locks(&self) -> LockReport {
         let (config, (service, me)) = (self.config(), self.locks());
         let describe = |lock: &LockUse| {
-            let ObjectId::Inode(inode) = lock.target.object else { return None };
+            let ObjectId::Inode(inode) = lock.target.object else {
+                return None;
+            };
             let mirror = config.mirrors.get(&Ino(inode).block().mirror)?;
             Some(Lock {
                 fs: config.filesystems.get(&mirror.fs)?.name.clone(),
@@ -28,10 +31,18 @@ impl Node {
                 path: None,
                 node: node_name(&config, me),
                 pid: lock.pid,
-                command: self.host.program_name(lock.pid).map(|name| show_name(&name)),
+                command: self
+                    .host
+                    .program_name(lock.pid)
+                    .map(|name| show_name(&name)),
                 waits: lock.waits,
                 age_ms: u64::try_from(lock.age.as_millis()).unwrap_or(u64::MAX),
-                call: if lock.target.space == LockSpace::Flock { "flock" } else { "fcntl" }.into(),
+                call: if lock.target.space == LockSpace::Flock {
+                    "flock"
+                } else {
+                    "fcntl"
+                }
+                .into(),
                 exclusive: lock.kind == LockKind::Write,
                 start: lock.range.start,
                 end: (lock.range.end != u64::MAX).then_some(lock.range.end),
@@ -39,12 +50,19 @@ impl Node {
         };
         let all = service.list();
         let locks = all.iter().take(LISTED_MAX).filter_map(describe).collect();
-        LockReport { locks, omitted: all.len().saturating_sub(LISTED_MAX), ..LockReport::default() }
+        LockReport {
+            locks,
+            omitted: all.len().saturating_sub(LISTED_MAX),
+            ..LockReport::default()
+        }
     }
 
     /// The locks of all nodes that are up.
     pub async fn all_locks(&self) -> LockReport {
-        let mut report = LockReport { schema_version: SCHEMA_VERSION, ..LockReport::default() };
+        let mut report = LockReport {
+            schema_version: SCHEMA_VERSION,
+            ..LockReport::default()
+        };
         for (node, facts) in self.ask_all::<LocksReply>(()).await {
             match facts.map(|reply| reply.locks) {
                 Some(part) => {
@@ -54,11 +72,15 @@ impl Node {
                 None => report.silent.push(node),
             }
         }
-        report.locks.sort_by_key(|lock| (lock.inode, lock.waits, std::cmp::Reverse(lock.age_ms)));
+        report
+            .locks
+            .sort_by_key(|lock| (lock.inode, lock.waits, std::cmp::Reverse(lock.age_ms)));
         let name_files = async {
             for locks in report.locks.chunk_by_mut(|a, b| a.inode == b.inode) {
                 let path = self.locked_path(&locks[0]).await;
-                locks.iter_mut().for_each(|lock| lock.path.clone_from(&path));
+                locks
+                    .iter_mut()
+                    .for_each(|lock| lock.path.clone_from(&path));
             }
         };
         let _ = tokio::time::timeout(PATHS_TIME_MAX, name_files).await;

@@ -1,4 +1,5 @@
-//! Keeps this node's record of losses: in memory, in the state directory, and in step with the other nodes.
+//! Keeps this node's record of losses: in memory, in the state directory, and in step with the
+//! other nodes.
 //!
 //! Invariants:
 //! - The record has the losses of earlier daemons before this one answers a command.
@@ -36,7 +37,8 @@ pub(crate) struct LossRecord {
     changed: watch::Sender<()>,
     /// Stores the file. It is set once this record contains everything that the file had.
     host: OnceLock<Arc<dyn Host>>,
-    /// Removes the notes that the file does not contain yet. The writer of the file holds this lock.
+    /// Removes the notes that the file does not contain yet. The writer of the file holds this
+    /// lock.
     remove_notes: Arc<tokio::sync::Mutex<Option<BoxFuture<'static, ()>>>>,
     blocklist: OnceLock<Weak<dyn Blocklist>>,
     /// The file systems and inodes of recorded losses that mounts are about to report again.
@@ -57,17 +59,25 @@ impl LossRecord {
     /// Lets the blocked programs continue, unless this node has a loss that is not acknowledged.
     pub(crate) fn unblock_programs(&self) {
         let is_clear = self.record.lock().own().next().is_none();
-        if let Some(blocklist) = self.blocklist.get().and_then(Weak::upgrade).filter(|_| is_clear) {
+        if let Some(blocklist) = self
+            .blocklist
+            .get()
+            .and_then(Weak::upgrade)
+            .filter(|_| is_clear)
+        {
             blocklist.lift();
         }
     }
 
     /// Makes the record durable.
     async fn write(&self) -> io::Result<()> {
-        let Some(host) = self.host.get().cloned() else { return Ok(()) };
+        let Some(host) = self.host.get().cloned() else {
+            return Ok(());
+        };
         let mut remove_notes = self.remove_notes.clone().lock_owned().await;
         let text = serde_json::to_vec(&*self.record.lock())?;
-        // The lock must outlast a caller that gives up, or an older record could replace a newer one.
+        // The lock must outlast a caller that gives up, or an older record could replace a newer
+        // one.
         let writing = tokio::spawn(async move {
             host.write(RECORD_FILE, text).await?;
             if let Some(removal) = remove_notes.take() {
@@ -80,8 +90,11 @@ impl LossRecord {
 
     /// Like `write`, with a time limit. The daemon keeps trying after a failure.
     pub(crate) async fn save(&self) -> Outcome<()> {
-        let written = timeout(SAVE_TIME_MAX, self.write()).await.unwrap_or_else(|late| Err(late.into()));
-        let saved = written.context(|| format!("cannot write {RECORD_FILE} in the state directory"));
+        let written = timeout(SAVE_TIME_MAX, self.write())
+            .await
+            .unwrap_or_else(|late| Err(late.into()));
+        let saved =
+            written.context(|| format!("cannot write {RECORD_FILE} in the state directory"));
         saved.inspect_err(|failure| tracing::warn!("{failure}"))
     }
 }
@@ -97,16 +110,36 @@ impl Node {
         let _ = self.losses.blocklist.set(blocklist);
     }
 
-    /// Loads the record, adds the losses that it lacks, and keeps it from now on. Other processes have `found` these losses, each
-    /// with its key. `remove_notes` runs once the record is durable.
-    pub async fn keep_losses(self: &Arc<Self>, name: &str, found: Vec<(String, Loss)>, remove_notes: BoxFuture<'static, ()>) {
-        let mut found: Vec<_> = found.into_iter().map(|(key, loss)| (Some(key), loss)).collect();
-        let mut record = match self.host.read(RECORD_FILE).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+    /// Loads the record, adds the losses that it lacks, and keeps it from now on. Other processes
+    /// have `found` these losses, each with its key. `remove_notes` runs once the record is
+    /// durable.
+    pub async fn keep_losses(
+        self: &Arc<Self>,
+        name: &str,
+        found: Vec<(String, Loss)>,
+        remove_notes: BoxFuture<'static, ()>,
+    ) {
+        let mut found: Vec<_> = found
+            .into_iter()
+            .map(|(key, loss)| (Some(key), loss))
+            .collect();
+        let mut record = match self
+            .host
+            .read(RECORD_FILE)
+            .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
+        {
             Ok(record) => record,
             Err(error) if error.kind() == ErrorKind::NotFound => Record::default(),
             Err(error) => {
                 tracing::warn!("cannot read {RECORD_FILE} in the state directory: {error}");
-                found.push((None, Loss { time_ms: self.host.wall_ns() / 1_000_000, cause: Cause::Unknown, ..Loss::default() }));
+                found.push((
+                    None,
+                    Loss {
+                        time_ms: self.host.wall_ns() / 1_000_000,
+                        cause: Cause::Unknown,
+                        ..Loss::default()
+                    },
+                ));
                 Record::default()
             }
         };
@@ -125,40 +158,59 @@ impl Node {
             let _ = self.losses.save().await;
         }
         let unnamed: Vec<Loss> = self.losses.record.lock().unnamed().cloned().collect();
-        unnamed.into_iter().for_each(|loss| self.spawn(find_paths(self.clone(), loss)));
+        unnamed
+            .into_iter()
+            .for_each(|loss| self.spawn(find_paths(self.clone(), loss)));
         self.spawn(self.clone().write_losses());
         self.spawn(self.clone().spread_losses());
     }
 
-    /// Saves the record before the daemon exits. If that fails, it returns this node's losses, which need another place.
+    /// Saves the record before the daemon exits. If that fails, it returns this node's losses,
+    /// which need another place.
     pub async fn save_losses(&self) -> Option<Vec<Loss>> {
         let is_saved = self.losses.marks().is_empty() || self.losses.save().await.is_ok();
         (!is_saved).then(|| self.losses.record.lock().own().cloned().collect())
     }
 
-    /// Whether the automatic collector and trims must leave a file system alone. After `pulsar recover`, and in a cluster without
-    /// the safeguards, only the record of losses knows that.
+    /// Whether the automatic collector and trims must leave a file system alone. After
+    /// `pulsar recover`, and in a cluster without the safeguards, only the record of losses knows
+    /// that.
     pub(crate) fn keeps_remains(&self, fs: FsId) -> bool {
-        self.config().keeps_remains(fs) || self.losses.marks().open().any(|(_, loss)| loss.cause == Cause::Accepted)
+        self.config().keeps_remains(fs)
+            || self
+                .losses
+                .marks()
+                .open()
+                .any(|(_, loss)| loss.cause == Cause::Accepted)
     }
 
     /// Acknowledges all reverted mirrors. Returns whether there were any.
     pub(crate) async fn acknowledge_reverts(&self) -> Outcome<bool> {
         let config = self.config();
-        let has_any = config.filesystems.keys().any(|fs| config.has_unacknowledged_loss(*fs));
+        let has_any = config
+            .filesystems
+            .keys()
+            .any(|fs| config.has_unacknowledged_loss(*fs));
         if has_any {
-            self.propose(Command::Pool(PoolCommand::Acknowledge(config.epoch))).await?;
+            self.propose(Command::Pool(PoolCommand::Acknowledge(config.epoch)))
+                .await?;
         }
         Ok(has_any)
     }
 
     /// Records a loss of this node, and reports it as an event. Returns it as recorded.
     pub(crate) fn add_loss(&self, loss: Loss) -> Option<Loss> {
-        self.add_loss_as(&node_name(&self.config(), self.cluster().local()), loss, None)
+        self.add_loss_as(
+            &node_name(&self.config(), self.cluster().local()),
+            loss,
+            None,
+        )
     }
 
     fn add_loss_as(&self, name: &str, loss: Loss, key: Option<String>) -> Option<Loss> {
-        let loss = self.losses.change(|record| record.add(self.cluster().local(), name, loss, key))?;
+        let loss = self
+            .losses
+            .change(|record| record.add(self.cluster().local(), name, loss, key))?;
         self.events().add(Kind::Lost, true, loss.what());
         Some(loss)
     }
@@ -208,10 +260,17 @@ impl Node {
         let up: Vec<NodeId> = self.config().up().into_iter().collect();
         let answers = self.ask::<NodeFacts>(&up, ()).await;
         // An older daemon has no marks, and would not understand the next question.
-        let heard = || answers.iter().filter_map(|(node, facts)| Some((*node, facts.loss_marks.as_ref()?)));
+        let heard = || {
+            answers
+                .iter()
+                .filter_map(|(node, facts)| Some((*node, facts.loss_marks.as_ref()?)))
+        };
         heard().for_each(|(_, theirs)| self.hear_of_losses(theirs));
         let marks = self.losses.marks();
-        let behind: Vec<NodeId> = heard().filter(|(_, theirs)| **theirs != marks).map(|(node, _)| node).collect();
+        let behind: Vec<NodeId> = heard()
+            .filter(|(_, theirs)| **theirs != marks)
+            .map(|(node, _)| node)
+            .collect();
         self.ask::<Heard>(&behind, marks).await.len() == behind.len() && answers.len() == up.len()
     }
 
@@ -220,9 +279,16 @@ impl Node {
         let mut losses: Vec<Loss> = self.losses.record.lock().own().cloned().collect();
         if let Some(blocklist) = self.losses.blocklist.get().and_then(Weak::upgrade) {
             let mut listed = BTreeSet::new();
-            for loss in losses.iter_mut().rev().filter(|loss| loss.cause != Cause::Accepted) {
-                loss.blocked =
-                    loss.fs.as_ref().filter(|fs| listed.insert((*fs).clone())).map_or(Vec::new(), |fs| blocklist.blocked(fs));
+            for loss in losses
+                .iter_mut()
+                .rev()
+                .filter(|loss| loss.cause != Cause::Accepted)
+            {
+                loss.blocked = loss
+                    .fs
+                    .as_ref()
+                    .filter(|fs| listed.insert((*fs).clone()))
+                    .map_or(Vec::new(), |fs| blocklist.blocked(fs));
             }
         }
         losses
@@ -230,35 +296,67 @@ impl Node {
 
     /// The programs that this node's mounts refuse, for the status.
     pub(crate) fn local_blocked(&self) -> Vec<BlockedStatus> {
-        let (Some(blocklist), config) = (self.losses.blocklist.get().and_then(Weak::upgrade), self.config()) else {
+        let (Some(blocklist), config) = (
+            self.losses.blocklist.get().and_then(Weak::upgrade),
+            self.config(),
+        ) else {
             return Vec::new();
         };
         let name = node_name(&config, self.cluster().local());
-        BlockedStatus::sum_up(&name, config.filesystems.values().map(|fs| (fs.name.as_str(), blocklist.blocked(&fs.name))))
+        BlockedStatus::sum_up(
+            &name,
+            config
+                .filesystems
+                .values()
+                .map(|fs| (fs.name.as_str(), blocklist.blocked(&fs.name))),
+        )
     }
 
     /// The losses of all nodes.
     pub async fn all_losses(&self) -> LossReport {
-        let (me, current, mut up) = (self.cluster().local(), self.cluster().lease_valid(), VecSet::new());
+        let (me, current, mut up) = (
+            self.cluster().local(),
+            self.cluster().lease_valid(),
+            VecSet::new(),
+        );
         if current {
             self.share_losses().await;
             up = self.config().up();
         }
         let marks = self.losses.marks();
-        let others: Vec<NodeId> = marks.open().map(|(node, _)| node).filter(|node| *node != me && up.contains(node)).collect();
+        let others: Vec<NodeId> = marks
+            .open()
+            .map(|(node, _)| node)
+            .filter(|node| *node != me && up.contains(node))
+            .collect();
         let mut answers = self.ask::<LossesReply>(&others, ()).await;
-        let mut report = LossReport { schema_version: SCHEMA_VERSION, current, ..LossReport::default() };
+        let mut report = LossReport {
+            schema_version: SCHEMA_VERSION,
+            current,
+            ..LossReport::default()
+        };
         for (node, last) in marks.open() {
-            let listed = if node == me { Some(self.local_losses()) } else { answers.remove(&node).map(|facts| facts.losses) };
-            report.silent.extend(listed.is_none().then(|| last.node.clone()));
+            let listed = if node == me {
+                Some(self.local_losses())
+            } else {
+                answers.remove(&node).map(|facts| facts.losses)
+            };
+            report
+                .silent
+                .extend(listed.is_none().then(|| last.node.clone()));
             // A node that has lost its record knows only its mark, from the others.
-            report.items.extend(listed.filter(|losses| !losses.is_empty()).unwrap_or_else(|| vec![last.clone()]));
+            report.items.extend(
+                listed
+                    .filter(|losses| !losses.is_empty())
+                    .unwrap_or_else(|| vec![last.clone()]),
+            );
         }
         report.items.sort();
         report
     }
 
-    /// Acknowledges all losses that the reachable nodes know. Returns the text for the administrator.
+    /// Acknowledges all losses that the reachable nodes know. Returns the text for the
+    /// administrator.
     pub async fn acknowledge_losses(&self) -> Outcome<String> {
         self.until_member().await?;
         let has_reverted = self.acknowledge_reverts().await?;
@@ -266,15 +364,29 @@ impl Node {
         let acknowledged = self.losses.change(Record::acknowledge);
         self.losses.unblock_programs();
         if acknowledged.is_empty() && !self.is_in_majority() {
-            return Ok("this node knows no losses, but it is outside the majority; ask another node".into());
+            return Ok(
+                "this node knows no losses, but it is outside the majority; ask another node"
+                    .into(),
+            );
         }
         if acknowledged.is_empty() {
-            return Ok(if has_reverted { "acknowledged the accepted loss" } else { "there are no losses to acknowledge" }.into());
+            return Ok(if has_reverted {
+                "acknowledged the accepted loss"
+            } else {
+                "there are no losses to acknowledge"
+            }
+            .into());
         }
-        self.events().add(Kind::Daemon, false, "an administrator has acknowledged all losses");
+        self.events().add(
+            Kind::Daemon,
+            false,
+            "an administrator has acknowledged all losses",
+        );
         self.share_losses().await;
         self.losses.save().await?;
-        let lines = acknowledged.iter().map(|loss| format!("acknowledged, with all earlier losses of that node: {loss}"));
+        let lines = acknowledged
+            .iter()
+            .map(|loss| format!("acknowledged, with all earlier losses of that node: {loss}"));
         Ok(lines.collect::<Vec<_>>().join("\n"))
     }
 }

@@ -1,7 +1,8 @@
-//! Records lost write-behind data and lost locks, with the paths of their files, so that administrators can check them.
+//! Records lost write-behind data and lost locks, with the paths of their files, so that
+//! administrators can check them.
 //!
-//! Programs get `EIO`, which `sld` keeps track of. These reports are for administrators. They are bounded: only some of many
-//! files are named, but all are counted.
+//! Programs get `EIO`, which `sld` keeps track of. These reports are for administrators. They are
+//! bounded: only some of many files are named, but all are counted.
 
 use crate::loss_record::LossRecord;
 use crate::node::Node;
@@ -19,7 +20,8 @@ const NAMED_MAX: usize = 100;
 /// The timeout for resolving a path.
 const PATH_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Records a loss that a mount reports, and returns at once. The names of the files follow as they are found.
+/// Records a loss that a mount reports, and returns at once. The names of the files follow as they
+/// are found.
 pub fn tell(node: &Arc<Node>, fs: &str, files: &[Ino]) {
     let reported = (fs.to_owned(), files.iter().map(|ino| ino.0).collect());
     if files.is_empty() || node.losses.inherited.lock().contains(&reported) {
@@ -35,21 +37,42 @@ pub fn tell_locks(node: &Arc<Node>, fs: &str, locks: Vec<(Ino, LockHolder)>) {
     if locks.is_empty() {
         return;
     }
-    let has_crashed = node.losses.inherited.lock().iter().any(|(name, _)| name == fs);
-    let cause = if has_crashed { Cause::Crash } else { Cause::CutOff };
-    let locks = locks.into_iter().map(|(ino, holder)| (ino.0, holder)).collect();
-    if let Some(loss) = node.add_loss(Loss::of_locks(node.host.wall_ns() / 1_000_000, cause, fs, locks)) {
+    let has_crashed = node
+        .losses
+        .inherited
+        .lock()
+        .iter()
+        .any(|(name, _)| name == fs);
+    let cause = if has_crashed {
+        Cause::Crash
+    } else {
+        Cause::CutOff
+    };
+    let locks = locks
+        .into_iter()
+        .map(|(ino, holder)| (ino.0, holder))
+        .collect();
+    if let Some(loss) = node.add_loss(Loss::of_locks(
+        node.host.wall_ns() / 1_000_000,
+        cause,
+        fs,
+        locks,
+    )) {
         node.spawn(find_paths(node.clone(), loss));
     }
 }
 
 /// A loss that happens at this moment.
 pub(crate) fn loss_now(node: &Node, cause: Cause, fs: &str, files: &[Ino]) -> Loss {
-    let files = files.iter().map(|ino| LostFile { inode: ino.0, ..LostFile::default() });
+    let files = files.iter().map(|ino| LostFile {
+        inode: ino.0,
+        ..LostFile::default()
+    });
     Loss::of(node.host.wall_ns() / 1_000_000, cause, fs, files.collect())
 }
 
-/// A loss of a crashed daemon. The record has had it since this daemon started, and ignores the report of the continuing mount.
+/// A loss of a crashed daemon. The record has had it since this daemon started, and ignores the
+/// report of the continuing mount.
 pub struct Inherited<'a> {
     record: &'a LossRecord,
     loss: (String, BTreeSet<u64>),
@@ -60,7 +83,10 @@ impl<'a> Inherited<'a> {
     pub fn new(node: &'a Node, fs: &str, inodes: BTreeSet<u64>) -> Self {
         let loss = (fs.to_owned(), inodes);
         node.losses.inherited.lock().push(loss.clone());
-        Inherited { record: &node.losses, loss }
+        Inherited {
+            record: &node.losses,
+            loss,
+        }
     }
 }
 
@@ -78,7 +104,12 @@ impl Drop for Inherited<'_> {
 
 /// Names the files of a loss once the cluster has admitted this node.
 pub(crate) async fn find_paths(node: Arc<Node>, loss: Loss) {
-    let is_recovered = node.cluster().view().wait_for(|view| view.member && view.recovered == Layer::Fs).await.is_ok();
+    let is_recovered = node
+        .cluster()
+        .view()
+        .wait_for(|view| view.member && view.recovered == Layer::Fs)
+        .await
+        .is_ok();
     if let Some(name) = loss.fs.as_ref().filter(|_| is_recovered)
         && let Ok((_, fs)) = node.filesystem(name).await
     {
@@ -101,21 +132,33 @@ async fn path_of(fs: &FileSystem, file: &LostFile) -> Option<Vec<u8>> {
 pub(crate) async fn name_files(node: &Node, fs: &FileSystem, loss: &Loss, mut patience: Duration) {
     let (name, mut paths) = (loss.fs.as_deref().unwrap_or_default(), Vec::new());
     for file in &loss.files {
-        let path = tokio::time::timeout(patience, path_of(fs, file)).await.unwrap_or_else(|_| {
-            // The next lookup would block for the same reason.
-            patience = Duration::ZERO;
-            None
-        });
+        let path = tokio::time::timeout(patience, path_of(fs, file))
+            .await
+            .unwrap_or_else(|_| {
+                // The next lookup would block for the same reason.
+                patience = Duration::ZERO;
+                None
+            });
         if paths.len() < NAMED_MAX {
-            node.events().add(Kind::Lost, true, named(name, file, path.as_deref()));
+            node.events()
+                .add(Kind::Lost, true, named(name, file, path.as_deref()));
         }
         paths.push(path.as_deref().map(show_path));
     }
-    if let Some(more) = loss.file_count.and_then(|count| count.checked_sub(NAMED_MAX)).filter(|more| *more > 0) {
+    if let Some(more) = loss
+        .file_count
+        .and_then(|count| count.checked_sub(NAMED_MAX))
+        .filter(|more| *more > 0)
+    {
         let what = if loss.of_locks { "locks" } else { "data" };
-        node.events().add(Kind::Lost, true, format!("{name}: {more} more files lost {what}; see 'pulsar losses'"));
+        node.events().add(
+            Kind::Lost,
+            true,
+            format!("{name}: {more} more files lost {what}; see 'pulsar losses'"),
+        );
     }
-    node.losses.change(|record| record.name(loss.time_ms, paths));
+    node.losses
+        .change(|record| record.name(loss.time_ms, paths));
 }
 
 fn named(name: &str, file: &LostFile, path: Option<&[u8]>) -> String {
@@ -135,16 +178,37 @@ mod tests {
 
     #[test]
     fn printed_paths_are_unambiguous() {
-        let file = LostFile { inode: 7, ..LostFile::default() };
-        assert_eq!(named("data", &file, Some(b"a/\xc3\xa4")), "data: the newest data of /a/ä (inode 7) is lost");
-        assert_eq!(named("data", &file, Some(b"a\nb\\\xff")), "data: the newest data of /a\\nb\\\\\\xff (inode 7) is lost");
-        assert_eq!(named("data", &file, None), "data: the newest data of inode 7 is lost (path unknown)");
+        let file = LostFile {
+            inode: 7,
+            ..LostFile::default()
+        };
+        assert_eq!(
+            named("data", &file, Some(b"a/\xc3\xa4")),
+            "data: the newest data of /a/ä (inode 7) is lost"
+        );
+        assert_eq!(
+            named("data", &file, Some(b"a\nb\\\xff")),
+            "data: the newest data of /a\\nb\\\\\\xff (inode 7) is lost"
+        );
+        assert_eq!(
+            named("data", &file, None),
+            "data: the newest data of inode 7 is lost (path unknown)"
+        );
     }
 
     #[test]
     fn an_event_names_a_lost_lock() {
-        let file =
-            LostFile { inode: 7, holders: vec![LockHolder { pid: 9, command: Some("job".into()) }], ..LostFile::default() };
-        assert_eq!(named("data", &file, Some(b"lock")), "data: the lock of process 9 (job) on /lock (inode 7) is lost");
+        let file = LostFile {
+            inode: 7,
+            holders: vec![LockHolder {
+                pid: 9,
+                command: Some("job".into()),
+            }],
+            ..LostFile::default()
+        };
+        assert_eq!(
+            named("data", &file, Some(b"lock")),
+            "data: the lock of process 9 (job) on /lock (inode 7) is lost"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Remembers blocks without a good copy for `pulsar status`, until they are rewritten, freed or readable again.
+//! Remembers blocks without a good copy for `pulsar status`, until they are rewritten, freed or
+//! readable again.
 //!
 //! The status only needs to know whether there are any. So the daemon watches one block at a time.
 
@@ -34,7 +35,11 @@ impl LostBlocks {
         self.blocks.lock().first().copied()
     }
 
-    pub(crate) async fn watch(self: Arc<Self>, cluster: Arc<dyn Cluster>, mirrors: Arc<dyn Mirrors>) {
+    pub(crate) async fn watch(
+        self: Arc<Self>,
+        cluster: Arc<dyn Cluster>,
+        mirrors: Arc<dyn Mirrors>,
+    ) {
         loop {
             let Some(block) = self.first() else {
                 self.added.notified().await;
@@ -43,12 +48,17 @@ impl LostBlocks {
             // Each failed read causes an event, so the next one waits for a new tag or a new epoch.
             let epoch = || cluster.view().borrow().epoch();
             let before = (epoch(), mirrors.tags(block, 1).await.ok());
-            if matches!(mirrors.read(vec![block]).await, Ok(_) | Err(MirrorError::NoSuchBlock { .. })) {
+            if matches!(
+                mirrors.read(vec![block]).await,
+                Ok(_) | Err(MirrorError::NoSuchBlock { .. })
+            ) {
                 self.blocks.lock().remove(&block);
                 continue;
             }
             let changed = async {
-                while before.0 == epoch() && (before.1.is_none() || before.1 == mirrors.tags(block, 1).await.ok()) {
+                while before.0 == epoch()
+                    && (before.1.is_none() || before.1 == mirrors.tags(block, 1).await.ok())
+                {
                     sleep(POLL).await;
                 }
             };

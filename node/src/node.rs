@@ -1,4 +1,5 @@
-//! A node's state, and what all its parts need: the layers, questions to other nodes, and changes of the configuration.
+//! A node's state, and what all its parts need: the layers, questions to other nodes, and changes
+//! of the configuration.
 //!
 //! Invariant: every task that the node starts ends when the node shuts down.
 
@@ -54,7 +55,8 @@ pub struct Node {
     pub(crate) state_lacks_space: Mutex<Option<String>>,
     /// Whether this node is shutting down while programs may still write to its mounts.
     pub(crate) ending: watch::Sender<bool>,
-    /// File systems that are open or being opened. Opening one waits until all blocks that it needs can be reached.
+    /// File systems that are open or being opened. Opening one waits until all blocks that it needs
+    /// can be reached.
     pub(crate) open: Mutex<VecMap<FsId, Arc<OnceCell<Arc<FileSystem>>>>>,
     pub(crate) collector: Arc<Collector>,
     pub(crate) lost_blocks: Arc<LostBlocks>,
@@ -66,7 +68,8 @@ pub struct Node {
     pub(crate) page: OnceLock<String>,
     /// The name in this node's identity.
     pub name: OnceLock<String>,
-    /// The disks that this node has, by their identities. `None` for a disk that is about to be opened.
+    /// The disks that this node has, by their identities. `None` for a disk that is about to be
+    /// opened.
     pub(crate) own: Mutex<BTreeMap<[u8; 16], Option<DiskId>>>,
     /// The paths of these disks.
     pub(crate) paths: Mutex<BTreeMap<[u8; 16], String>>,
@@ -125,7 +128,11 @@ impl Node {
 
     /// Records that the state directory has run out of space, or has space again.
     pub fn state_lacks_space(&self, why: Option<String>) {
-        self.events.add(Kind::Space, why.is_some(), space_text("the state directory", why.as_deref()));
+        self.events.add(
+            Kind::Space,
+            why.is_some(),
+            space_text("the state directory", why.as_deref()),
+        );
         *self.state_lacks_space.lock() = why;
     }
 
@@ -133,9 +140,12 @@ impl Node {
     pub async fn until_member(&self) -> Outcome<()> {
         let mut views = self.cluster.view();
         match tokio::time::timeout(MEMBER_TIME_MAX, views.wait_for(|view| view.member)).await {
-            Ok(is_member) => is_member.map(drop).context(|| "the daemon is stopping".into()),
+            Ok(is_member) => is_member
+                .map(drop)
+                .context(|| "the daemon is stopping".into()),
             Err(_) => Err(Failure::new(
-                "this node cannot reach the majority of its cluster; see 'pulsar status', or 'pulsar recover' if most nodes are lost",
+                "this node cannot reach the majority of its cluster; see 'pulsar status', or \
+                 'pulsar recover' if most nodes are lost",
             )),
         }
     }
@@ -155,7 +165,8 @@ impl Node {
         self.notices.clone()
     }
 
-    /// How long a node that stops searches for the paths of lost files. It can read only cached data then.
+    /// How long a node that stops searches for the paths of lost files. It can read only cached
+    /// data then.
     pub fn locks(&self) -> (Arc<sld::Locks>, NodeId) {
         (self.locks.clone(), self.cluster.local())
     }
@@ -171,44 +182,79 @@ impl Node {
         let config = self.config();
         let nodes: Vec<NodeId> = config.up().into_iter().collect();
         let mut replies = self.ask(&nodes, about).await;
-        nodes.iter().map(|node| (status::node_name(&config, *node), replies.remove(node))).collect()
+        nodes
+            .iter()
+            .map(|node| (status::node_name(&config, *node), replies.remove(node)))
+            .collect()
     }
 
     /// Asks some nodes. Omits those that do not reply.
-    pub(crate) async fn ask<R: Reply>(&self, nodes: &[NodeId], about: R::About) -> VecMap<NodeId, R> {
+    pub(crate) async fn ask<R: Reply>(
+        &self,
+        nodes: &[NodeId],
+        about: R::About,
+    ) -> VecMap<NodeId, R> {
         self.ask_within(nodes, about, NEWS_TIME_MAX).await
     }
 
-    pub(crate) async fn ask_within<R: Reply>(&self, nodes: &[NodeId], about: R::About, limit: Duration) -> VecMap<NodeId, R> {
-        let (Some(peers), question) = (self.peers.get(), R::question(about)) else { return VecMap::new() };
+    pub(crate) async fn ask_within<R: Reply>(
+        &self,
+        nodes: &[NodeId],
+        about: R::About,
+        limit: Duration,
+    ) -> VecMap<NodeId, R> {
+        let (Some(peers), question) = (self.peers.get(), R::question(about)) else {
+            return VecMap::new();
+        };
         let envelopes = peers.ask(nodes, &question, limit).await.into_iter();
-        envelopes.filter_map(|(node, fields)| Some((node, serde_json::from_value(fields.into()).ok()?))).collect()
+        envelopes
+            .filter_map(|(node, fields)| Some((node, serde_json::from_value(fields.into()).ok()?)))
+            .collect()
     }
 
     /// Asks the services of a node. `None` if they give no answer.
-    pub async fn ask_services(&self, node: NodeId, question: serde_json::Value) -> Option<serde_json::Value> {
-        self.ask::<ServicesReply>(&[node], question).await.remove(&node)?.services
+    pub async fn ask_services(
+        &self,
+        node: NodeId,
+        question: serde_json::Value,
+    ) -> Option<serde_json::Value> {
+        self.ask::<ServicesReply>(&[node], question)
+            .await
+            .remove(&node)?
+            .services
     }
 
     /// Sets the function that answers such questions.
     pub fn answer_for_services(&self, answer: ServicesAnswerer) {
-        self.peers.get().into_iter().for_each(|peers| peers.answer_for_services(answer.clone()));
+        self.peers
+            .get()
+            .into_iter()
+            .for_each(|peers| peers.answer_for_services(answer.clone()));
     }
 
-    /// Lets the daemons of some nodes try the target of a replication. Omits those that give no answer.
+    /// Lets the daemons of some nodes try the target of a replication. Omits those that give no
+    /// answer.
     pub async fn ask_for_target(
         &self,
         nodes: &[NodeId],
         question: serde_json::Value,
         limit: Duration,
     ) -> VecMap<NodeId, serde_json::Value> {
-        let replies = self.ask_within::<crate::questions::TargetReply>(nodes, question, limit).await;
-        replies.into_iter().filter_map(|(node, reply)| Some((node, reply.target?))).collect()
+        let replies = self
+            .ask_within::<crate::questions::TargetReply>(nodes, question, limit)
+            .await;
+        replies
+            .into_iter()
+            .filter_map(|(node, reply)| Some((node, reply.target?)))
+            .collect()
     }
 
     /// Sets the function that answers such questions.
     pub fn answer_for_targets(&self, answer: ServicesAnswerer) {
-        self.peers.get().into_iter().for_each(|peers| peers.answer_for_targets(answer.clone()));
+        self.peers
+            .get()
+            .into_iter()
+            .for_each(|peers| peers.answer_for_targets(answer.clone()));
     }
 
     /// This node's collector of leaked blocks.
@@ -216,7 +262,8 @@ impl Node {
         &self.collector
     }
 
-    /// Proposes a command, and waits until the disks carry its result. Only then may a user hear of it.
+    /// Proposes a command, and waits until the disks carry its result. Only then may a user hear of
+    /// it.
     pub(crate) async fn propose(&self, command: Command) -> Outcome<Applied> {
         // A refusal may answer the repetition of a command that has taken effect.
         let applied = self.commit(command).await;
@@ -224,11 +271,14 @@ impl Node {
         applied
     }
 
-    /// Proposes a command, and waits for a majority if there is none. The disks may still lack its result.
+    /// Proposes a command, and waits for a majority if there is none. The disks may still lack its
+    /// result.
     pub(crate) async fn commit(&self, command: Command) -> Outcome<Applied> {
         loop {
             match self.cluster.propose(command.clone()).await {
-                Ok(Applied::Refused(why)) | Err(ProposeError::Refused(why)) => return Err(Failure::new(why)),
+                Ok(Applied::Refused(why)) | Err(ProposeError::Refused(why)) => {
+                    return Err(Failure::new(why));
+                }
                 Ok(applied) => return Ok(applied),
                 Err(ProposeError::Unavailable) => tokio::time::sleep(RETRY).await,
             }
@@ -238,21 +288,40 @@ impl Node {
 
 /// Converts nanoseconds since 1970.
 pub fn time(ns: u64) -> Time {
-    Time { seconds: i64::try_from(ns / 1_000_000_000).unwrap_or(i64::MAX), nanos: (ns % 1_000_000_000) as u32 }
+    Time {
+        seconds: i64::try_from(ns / 1_000_000_000).unwrap_or(i64::MAX),
+        nanos: (ns % 1_000_000_000) as u32,
+    }
 }
 
 /// Runs work that must not stop halfway if the client disconnects.
-pub async fn in_full<T: Send + 'static>(work: impl Future<Output = Outcome<T>> + Send + 'static) -> Outcome<T> {
-    let failed = |_| Err(Failure::new("pulsard failed while it carried out this command; see its log"));
+pub async fn in_full<T: Send + 'static>(
+    work: impl Future<Output = Outcome<T>> + Send + 'static,
+) -> Outcome<T> {
+    let failed = |_| {
+        Err(Failure::new(
+            "pulsard failed while it carried out this command; see its log",
+        ))
+    };
     tokio::spawn(work).await.unwrap_or_else(failed)
 }
 
 /// Reports progress to a client. A slow client may miss steps, but not the end.
 pub(crate) fn tell(answers: &Answers) -> impl FnMut(&str, u64, u64) + Send {
-    |text, done, total| drop(answers.try_send(Answer::Progress { text: text.into(), done, total }))
+    |text, done, total| {
+        drop(answers.try_send(Answer::Progress {
+            text: text.into(),
+            done,
+            total,
+        }))
+    }
 }
 
 pub(crate) fn find_fs(config: &Config, name: &str) -> Outcome<FsId> {
     let found = config.fs_named(name).map(|(fs, _)| fs);
-    found.ok_or_else(|| Failure::new(format!("there is no file system {name}; 'pulsar fs list' shows them")))
+    found.ok_or_else(|| {
+        Failure::new(format!(
+            "there is no file system {name}; 'pulsar fs list' shows them"
+        ))
+    })
 }

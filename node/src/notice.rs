@@ -12,7 +12,8 @@ const RESTARTING: u32 = u32::MAX - 1;
 const RECALL: u32 = u32::MAX - 3;
 /// An older node acknowledges this notice, and does nothing.
 const FREE: u32 = u32::MAX - 4;
-/// The recalls of single accounts have these three numbers in their top byte, and the file system below it.
+/// The recalls of single accounts have these three numbers in their top byte, and the file system
+/// below it.
 const ACCOUNTS: u32 = 0xf0;
 const FS_BITS: u32 = 24;
 
@@ -27,7 +28,8 @@ pub enum Notice {
     Recall(FsId),
     /// Return your share of one account. An older node would acknowledge this, and keep its share.
     RecallOne(FsId, Who),
-    /// Free the removed files of this file system. The sender is about to refuse a call for lack of space or quota.
+    /// Free the removed files of this file system. The sender is about to refuse a call for lack of
+    /// space or quota.
     Free(FsId),
 }
 
@@ -39,7 +41,10 @@ impl Notice {
             ObjectId::Task(RECALL, fs) => Some(Notice::Recall(FsId(fs))),
             ObjectId::Task(FREE, fs) => Some(Notice::Free(FsId(fs))),
             ObjectId::Task(number, id) => {
-                let who = [Who::Project, Who::User, Who::Group].get((number >> FS_BITS).checked_sub(ACCOUNTS)? as usize)?(id);
+                let who = [Who::Project, Who::User, Who::Group]
+                    .get((number >> FS_BITS).checked_sub(ACCOUNTS)? as usize)?(
+                    id
+                );
                 Some(Notice::RecallOne(FsId(number % (1 << FS_BITS)), who))
             }
             _ => None,
@@ -65,7 +70,8 @@ impl Notice {
 
     /// The narrowest recall that all nodes of a level understand.
     fn recall(level: Level, fs: FsId, only: Option<Who>) -> Notice {
-        only.filter(|_| level >= Level::HOLDS && fs.0 < 1 << FS_BITS).map_or(Notice::Recall(fs), |who| Notice::RecallOne(fs, who))
+        only.filter(|_| level >= Level::HOLDS && fs.0 < 1 << FS_BITS)
+            .map_or(Notice::Recall(fs), |who| Notice::RecallOne(fs, who))
     }
 }
 
@@ -88,7 +94,10 @@ impl Node {
     pub(crate) fn recaller(&self, fs: FsId) -> fs::quota::Recall {
         let (notices, view) = (self.notices(), self.cluster.view());
         Box::new(move |only| {
-            let (notices, notice) = (notices.clone(), Notice::recall(view.borrow().config.level, fs, only));
+            let (notices, notice) = (
+                notices.clone(),
+                Notice::recall(view.borrow().config.level, fs, only),
+            );
             Box::pin(async move { notices.tell(notice.object()).await })
         })
     }
@@ -100,7 +109,8 @@ impl Node {
             Notice::RecallOne(fs, who) => self.return_shares(fs, Some(who)).await,
             Notice::Free(fs) => self.free_for_others(fs).await,
             Notice::Flush => {
-                // If this node is also stopping, it cannot flush later. So it first waits until local programs have stopped writing.
+                // If this node is also stopping, it cannot flush later. So it first waits until
+                // local programs have stopped writing.
                 let _ = self.ending.subscribe().wait_for(|ending| !ending).await;
                 self.write_back().await;
             }
@@ -116,10 +126,22 @@ mod tests {
     fn only_new_nodes_get_narrow_recalls() {
         let heard = |level, fs, who| Notice::of(Notice::recall(level, fs, Some(who)).object());
         for who in [Who::Project(0), Who::User(u32::MAX), Who::Group(7)] {
-            assert_eq!(heard(Level::HOLDS, FsId(3), who), Some(Notice::RecallOne(FsId(3), who)));
-            assert_eq!(heard(Level::SNAPSHOTS, FsId(3), who), Some(Notice::Recall(FsId(3))));
-            assert_eq!(heard(Level::HOLDS, FsId(1 << FS_BITS), who), Some(Notice::Recall(FsId(1 << FS_BITS))));
+            assert_eq!(
+                heard(Level::HOLDS, FsId(3), who),
+                Some(Notice::RecallOne(FsId(3), who))
+            );
+            assert_eq!(
+                heard(Level::SNAPSHOTS, FsId(3), who),
+                Some(Notice::Recall(FsId(3)))
+            );
+            assert_eq!(
+                heard(Level::HOLDS, FsId(1 << FS_BITS), who),
+                Some(Notice::Recall(FsId(1 << FS_BITS)))
+            );
         }
-        assert_eq!([1, u32::MAX - 2].map(|number| Notice::of(ObjectId::Task(number, 1))), [None, None]);
+        assert_eq!(
+            [1, u32::MAX - 2].map(|number| Notice::of(ObjectId::Task(number, 1))),
+            [None, None]
+        );
     }
 }

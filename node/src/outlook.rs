@@ -1,4 +1,5 @@
-//! Finds the nodes whose loss the cluster could not heal. That runs the planner once for each node, so no report waits long for it.
+//! Finds the nodes whose loss the cluster could not heal. That runs the planner once for each node,
+//! so no report waits long for it.
 
 use crate::host::Host;
 use cluster::{Config, NodeId, planner};
@@ -18,8 +19,16 @@ pub(crate) struct Outlook {
 
 impl Outlook {
     /// Returns `None` until the first answer exists.
-    pub(crate) async fn unhealable(self: &Arc<Self>, host: &dyn Host, config: &Arc<Config>) -> Option<Vec<NodeId>> {
-        let is_outdated = self.known.lock().as_ref().is_none_or(|(of, _)| of != config);
+    pub(crate) async fn unhealable(
+        self: &Arc<Self>,
+        host: &dyn Host,
+        config: &Arc<Config>,
+    ) -> Option<Vec<NodeId>> {
+        let is_outdated = self
+            .known
+            .lock()
+            .as_ref()
+            .is_none_or(|(of, _)| of != config);
         if is_outdated && let Ok(exclusive) = self.exclusive.clone().try_lock_owned() {
             let (this, config) = (self.clone(), config.clone());
             let job = move || {

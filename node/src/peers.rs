@@ -1,10 +1,14 @@
-//! Questions from one daemon to the others (`Channel::Admin`), for reports and tasks that concern all nodes.
+//! Questions from one daemon to the others (`Channel::Admin`), for reports and tasks that concern
+//! all nodes.
 //!
-//! Invariants: no question begins while `WAITING_MAX` others wait. A question that is not answered in time is forgotten.
+//! Invariants: no question begins while `WAITING_MAX` others wait. A question that is not answered
+//! in time is forgotten.
 //!
 //! Excludes: the questions and their replies (`questions`).
 
-use crate::questions::{Envelope, Question, Reply, ServicesReply, SnapshotReply, SnapshotStep, TargetReply};
+use crate::questions::{
+    Envelope, Question, Reply, ServicesReply, SnapshotReply, SnapshotStep, TargetReply,
+};
 use bytes::Bytes;
 use cluster::calls::Calls;
 use cluster::{BoxFuture, Channel, Cluster, Message, NodeId, Peer, Receiver, Transport, VecMap};
@@ -37,7 +41,8 @@ pub(crate) type Answerer = Arc<dyn Fn(Question) -> Envelope + Send + Sync>;
 pub type ServicesAnswerer = Arc<dyn Fn(Value) -> BoxFuture<'static, Option<Value>> + Send + Sync>;
 
 /// Takes a step for a snapshot.
-pub(crate) type Stepper = Arc<dyn Fn(SnapshotStep) -> Option<BoxFuture<'static, SnapshotReply>> + Send + Sync>;
+pub(crate) type Stepper =
+    Arc<dyn Fn(SnapshotStep) -> Option<BoxFuture<'static, SnapshotReply>> + Send + Sync>;
 
 /// The other daemons.
 pub(crate) struct Peers {
@@ -68,16 +73,23 @@ impl Peers {
             services: OnceLock::new(),
             targets: OnceLock::new(),
         });
-        transport.register(Channel::Admin, Arc::new(MessageHandler(Arc::downgrade(&peers))));
+        transport.register(
+            Channel::Admin,
+            Arc::new(MessageHandler(Arc::downgrade(&peers))),
+        );
         peers
     }
 
     pub(crate) fn answer_for_services(&self, answer: ServicesAnswerer) {
-        let _ = self.services.set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
+        let _ = self
+            .services
+            .set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
     }
 
     pub(crate) fn answer_for_targets(&self, answer: ServicesAnswerer) {
-        let _ = self.targets.set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
+        let _ = self
+            .targets
+            .set((answer, Arc::new(Semaphore::new(ANSWERING_MAX))));
     }
 
     /// Answers a question in a task, if it needs one and gets a permit.
@@ -85,51 +97,115 @@ impl Peers {
         let (permit, facts): (_, BoxFuture<'static, Envelope>) = match question {
             Question::Services(question) => {
                 let (answer, permits) = self.services.get()?;
-                let (permit, answer) = (permits.clone().try_acquire_owned().ok()?, answer(question.clone()));
-                (permit, Box::pin(async { ServicesReply { services: answer.await }.seal() }))
+                let (permit, answer) = (
+                    permits.clone().try_acquire_owned().ok()?,
+                    answer(question.clone()),
+                );
+                (
+                    permit,
+                    Box::pin(async {
+                        ServicesReply {
+                            services: answer.await,
+                        }
+                        .seal()
+                    }),
+                )
             }
             Question::Target(question) => {
                 let (answer, permits) = self.targets.get()?;
-                let (permit, answer) = (permits.clone().try_acquire_owned().ok()?, answer(question.clone()));
-                (permit, Box::pin(async { TargetReply { target: answer.await }.seal() }))
+                let (permit, answer) = (
+                    permits.clone().try_acquire_owned().ok()?,
+                    answer(question.clone()),
+                );
+                (
+                    permit,
+                    Box::pin(async {
+                        TargetReply {
+                            target: answer.await,
+                        }
+                        .seal()
+                    }),
+                )
             }
             Question::SnapshotPoint(step) => {
                 let ((take, permits), step) = (self.steps.clone(), *step);
-                let reply = async move { if let Some(reply) = take(step) { reply.await } else { SnapshotReply::default() } };
-                (permits.try_acquire_owned().ok()?, Box::pin(async { reply.await.seal() }))
+                let reply = async move {
+                    if let Some(reply) = take(step) {
+                        reply.await
+                    } else {
+                        SnapshotReply::default()
+                    }
+                };
+                (
+                    permits.try_acquire_owned().ok()?,
+                    Box::pin(async { reply.await.seal() }),
+                )
             }
             _ => return None,
         };
         let transport = self.transport.clone();
         self.runtime.spawn(async move {
-            transport.send(to, Channel::Admin, encode(&Wire::Facts { id, facts: facts.await }));
+            transport.send(
+                to,
+                Channel::Admin,
+                encode(&Wire::Facts {
+                    id,
+                    facts: facts.await,
+                }),
+            );
             drop(permit);
         });
         Some(())
     }
 
     /// Queries several nodes concurrently. Omits nodes that time out.
-    pub(crate) async fn ask(&self, nodes: &[NodeId], question: &Question, limit: Duration) -> VecMap<NodeId, Envelope> {
+    pub(crate) async fn ask(
+        &self,
+        nodes: &[NodeId],
+        question: &Question,
+        limit: Duration,
+    ) -> VecMap<NodeId, Envelope> {
         let end = Instant::now() + limit;
         let mut answers = self.ask_once(nodes, question, end).await;
         if Instant::now() < end {
-            // Their sessions have ended, which also happens when a restarted node sends its first answer.
-            let rest: Vec<NodeId> = nodes.iter().copied().filter(|node| !answers.contains_key(node)).collect();
+            // Their sessions have ended, which also happens when a restarted node sends its first
+            // answer.
+            let rest: Vec<NodeId> = nodes
+                .iter()
+                .copied()
+                .filter(|node| !answers.contains_key(node))
+                .collect();
             answers.extend(self.ask_once(&rest, question, end).await);
         }
         answers
     }
 
-    async fn ask_once(&self, nodes: &[NodeId], question: &Question, end: Instant) -> VecMap<NodeId, Envelope> {
+    async fn ask_once(
+        &self,
+        nodes: &[NodeId],
+        question: &Question,
+        end: Instant,
+    ) -> VecMap<NodeId, Envelope> {
         let mut asked = Vec::new();
-        for node in nodes.iter().take(WAITING_MAX.saturating_sub(self.calls.waiting())) {
+        for node in nodes
+            .iter()
+            .take(WAITING_MAX.saturating_sub(self.calls.waiting()))
+        {
             let call = self.calls.begin(*node);
-            self.transport.send(*node, Channel::Admin, encode(&Wire::Question { id: call.number, question: question.clone() }));
+            self.transport.send(
+                *node,
+                Channel::Admin,
+                encode(&Wire::Question {
+                    id: call.number,
+                    question: question.clone(),
+                }),
+            );
             asked.push((*node, call));
         }
         let mut answers = VecMap::new();
         for (node, call) in asked {
-            // An answer that has arrived counts even after the end, so a silent node hides no other one.
+            // An answer that has arrived counts even after the end, so a silent node hides no other
+            // one.
             if let Ok(Some(facts)) = tokio::time::timeout_at(end, call).await {
                 answers.insert(node, facts);
             }
@@ -142,12 +218,19 @@ struct MessageHandler(std::sync::Weak<Peers>);
 
 impl Receiver for MessageHandler {
     fn receive(&self, from: Peer, message: Message) {
-        let Some(peers) = self.0.upgrade() else { return };
+        let Some(peers) = self.0.upgrade() else {
+            return;
+        };
         match serde_json::from_slice(&message.head) {
-            Ok(Wire::Question { id, question }) if peers.pass_on(from.node, id, &question).is_some() => {}
+            Ok(Wire::Question { id, question })
+                if peers.pass_on(from.node, id, &question).is_some() => {}
             Ok(Wire::Question { id, question }) => {
                 let facts = (peers.answer)(question);
-                peers.transport.send(from.node, Channel::Admin, encode(&Wire::Facts { id, facts }));
+                peers.transport.send(
+                    from.node,
+                    Channel::Admin,
+                    encode(&Wire::Facts { id, facts }),
+                );
             }
             Ok(Wire::Facts { id, facts }) => peers.calls.replied(id, from.node, facts),
             Err(e) => tracing::warn!("cannot decode a message from {}: {e}", from.node),

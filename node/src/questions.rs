@@ -1,6 +1,7 @@
 //! The questions between daemons, each with the type of its reply.
 //!
-//! The encoding is JSON, as on the control socket. There are few messages, and daemons of two versions may meet.
+//! The encoding is JSON, as on the control socket. There are few messages, and daemons of two
+//! versions may meet.
 
 use crate::report::answer::{TaskAction, TaskReport};
 use crate::report::locks::LockReport;
@@ -27,7 +28,13 @@ pub(crate) trait Reply: Serialize + DeserializeOwned {
     fn seal(&self) -> Envelope {
         // Version 0.2.0 refuses every reply without these keys.
         let required = json!({ "resync": [], "disk_errors": [], "scrub": ScrubFacts::default() });
-        let objects = [required, json!(self)].map(|value| if let Value::Object(fields) = value { fields } else { Map::new() });
+        let objects = [required, json!(self)].map(|value| {
+            if let Value::Object(fields) = value {
+                fields
+            } else {
+                Map::new()
+            }
+        });
         objects.into_iter().flatten().collect()
     }
 }
@@ -89,7 +96,8 @@ pub(crate) enum Question {
     /// Take this step for a snapshot, and reply after it.
     #[serde(rename = "cut")]
     SnapshotPoint(SnapshotStep),
-    /// Let the daemon try the target of a replication, and reply after that. It needs [`Level::HOLDS`].
+    /// Let the daemon try the target of a replication, and reply after that. It needs
+    /// [`Level::HOLDS`].
     Target(Value),
     /// List the removed directories that this node's kernel still holds.
     DeadDirectories(FsId),
@@ -107,7 +115,8 @@ pub(crate) enum SnapshotStep {
     CatchUp(FsId, u64),
 }
 
-/// The result of a [`SnapshotStep`]; `None` if it has failed. After `Hold`, it is the counter of the node's last write.
+/// The result of a [`SnapshotStep`]; `None` if it has failed. After `Hold`, it is the counter of
+/// the node's last write.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SnapshotReply {
     pub clock: Option<u64>,
@@ -122,7 +131,8 @@ pub(crate) struct DeadReply {
 /// Facts that only the node itself knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeFacts {
-    /// The feature level of its program. Versions before this field send the three flags instead, and read only those.
+    /// The feature level of its program. Versions before this field send the three flags instead,
+    /// and read only those.
     #[serde(default)]
     pub level: Level,
     /// Its version and its commit.
@@ -170,7 +180,8 @@ pub(crate) struct NodeFacts {
     /// The mounts that the node serves.
     #[serde(default)]
     pub mounts: Vec<MountInfo>,
-    /// How often a node (the first) had to wait until another one gave up a token that this node manages.
+    /// How often a node (the first) had to wait until another one gave up a token that this node
+    /// manages.
     #[serde(default)]
     pub waits: Vec<(u32, u32, u64)>,
 }
@@ -204,7 +215,11 @@ impl NodeFacts {
             (self.knows_shrinking, Level::SHRINKING),
             (self.knows_safeguards, Level::SAFEGUARDS),
         ];
-        flags.into_iter().filter(|(knows, _)| *knows).map(|(_, level)| level).fold(self.level, Level::max)
+        flags
+            .into_iter()
+            .filter(|(knows, _)| *knows)
+            .map(|(_, level)| level)
+            .fold(self.level, Level::max)
     }
 }
 
@@ -281,7 +296,14 @@ mod tests {
 
     #[test]
     fn promises_keep_their_released_form() {
-        let promise = sld::Promise { fs: FsId(1), revision: cluster::Revision(2), mirrors: [MirrorId(3)].into() };
-        assert_eq!(json!(Question::Promise(promise)), json!({ "promise": { "fs": 1, "epoch": 2, "mirrors": [3] } }));
+        let promise = sld::Promise {
+            fs: FsId(1),
+            revision: cluster::Revision(2),
+            mirrors: [MirrorId(3)].into(),
+        };
+        assert_eq!(
+            json!(Question::Promise(promise)),
+            json!({ "promise": { "fs": 1, "epoch": 2, "mirrors": [3] } })
+        );
     }
 }

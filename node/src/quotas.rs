@@ -29,14 +29,19 @@ use std::time::Duration;
 
 /// The interval between two looks at the free space during a count.
 const LOOK: Duration = Duration::from_secs(1);
-/// A count stops if less than this part of the space is available, because its snapshot could make overwrites and removals fail.
+/// A count stops if less than this part of the space is available, because its snapshot could make
+/// overwrites and removals fail.
 const COUNT_NEEDS: u64 = 200;
 
 /// The account of an owner. `None` for a directory that has none.
 async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
     Ok(match subject {
         Subject::Root => Some(Who::Project(0)),
-        Subject::Directory(dir) => fs.project_at(Ino(dir)).await.context(|| "cannot use the directory".into())?.map(Who::Project),
+        Subject::Directory(dir) => fs
+            .project_at(Ino(dir))
+            .await
+            .context(|| "cannot use the directory".into())?
+            .map(Who::Project),
         Subject::User(id) => Some(Who::User(id.unwrap_or(Who::EVERY))),
         Subject::Group(id) => Some(Who::Group(id.unwrap_or(Who::EVERY))),
     })
@@ -44,10 +49,20 @@ async fn who_is(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
 
 /// The account of an owner, if it has a limit. Such an account has been counted.
 async fn limited_account(fs: &FileSystem, subject: Subject) -> Outcome<Option<Who>> {
-    let accounts = fs.accounts().await.context(|| "cannot read the accounts".into())?;
-    let who = if accounts.is_empty() { None } else { who_is(fs, subject).await? };
-    Ok(who
-        .filter(|who| accounts.iter().any(|(own, account)| own == who && account.limit.unwrap_or_default() != Limit::default())))
+    let accounts = fs
+        .accounts()
+        .await
+        .context(|| "cannot read the accounts".into())?;
+    let who = if accounts.is_empty() {
+        None
+    } else {
+        who_is(fs, subject).await?
+    };
+    Ok(who.filter(|who| {
+        accounts.iter().any(|(own, account)| {
+            own == who && account.limit.unwrap_or_default() != Limit::default()
+        })
+    }))
 }
 
 /// `None` for the account of a directory that is gone, and for an account without use or limit.
@@ -58,21 +73,40 @@ async fn status_of(fs: &FileSystem, who: Who, account: &Account) -> Option<Quota
         Who::Project(0) => (Subject::Root, Some("/".into())),
         Who::Project(_) => {
             let project = account.project.filter(|project| !project.is_dissolved)?;
-            fs.attributes(project.dir).await.ok().filter(|dir| dir.generation == project.generation)?;
+            fs.attributes(project.dir)
+                .await
+                .ok()
+                .filter(|dir| dir.generation == project.generation)?;
             let path = fs.path_of(project.dir).await.ok()??;
-            (Subject::Directory(project.dir.0), Some(format!("/{}", String::from_utf8_lossy(&path))))
+            (
+                Subject::Directory(project.dir.0),
+                Some(format!("/{}", String::from_utf8_lossy(&path))),
+            )
         }
         _ if account.used.files == 0 && limit == Limit::default() => return None,
         Who::User(user) => (Subject::User(id(user)), None),
         Who::Group(group) => (Subject::Group(id(group)), None),
     };
-    let [blocks, files] = [account.used.blocks, account.used.files].map(|used| used.try_into().unwrap_or(0));
+    let [blocks, files] =
+        [account.used.blocks, account.used.files].map(|used| used.try_into().unwrap_or(0));
     let limit_bytes = limit.blocks.map(|blocks| blocks.saturating_mul(BLOCK));
-    Some(QuotaStatus { subject, path, used_bytes: blocks * BLOCK, limit_bytes, files, limit_files: limit.files })
+    Some(QuotaStatus {
+        subject,
+        path,
+        used_bytes: blocks * BLOCK,
+        limit_bytes,
+        files,
+        limit_files: limit.files,
+    })
 }
 
 async fn require_space_to_count(fs: &FileSystem) -> Outcome<()> {
-    if fs.disk().usage().await.is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS) {
+    if fs
+        .disk()
+        .usage()
+        .await
+        .is_ok_and(|usage| usage.available() < usage.blocks / COUNT_NEEDS)
+    {
         bail!("the count of the quotas needs 0.5 % of free space; remove some files");
     }
     Ok(())
@@ -89,7 +123,10 @@ async fn mark(fs: &FileSystem, purpose: Purpose, progress: Progress<'_>) -> Outc
     let what = || "cannot mark the files of a quota".to_owned();
     // Upkeep would wait for an absent node, even to find that it has no work.
     if fs.has_unmarked().await.context(what)? {
-        fs.for_purpose(purpose).mark_projects(progress).await.context(what)?;
+        fs.for_purpose(purpose)
+            .mark_projects(progress)
+            .await
+            .context(what)?;
     }
     Ok(())
 }
@@ -97,35 +134,69 @@ async fn mark(fs: &FileSystem, purpose: Purpose, progress: Progress<'_>) -> Outc
 /// Takes the right to change projects, and ends the markings that a crash has interrupted.
 async fn begin_projects(id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<TokenSet> {
     let task_lock = Task::Projects.task_lock(id, fs, progress).await?;
-    mark(fs, Purpose::Upkeep, progress).await.map(|()| task_lock)
+    mark(fs, Purpose::Upkeep, progress)
+        .await
+        .map(|()| task_lock)
 }
 
 /// Gives a directory a project, unless it has one.
-async fn make_project(id: FsId, fs: &FileSystem, dir: Ino, purpose: Purpose, progress: Progress<'_>) -> Outcome<Who> {
+async fn make_project(
+    id: FsId,
+    fs: &FileSystem,
+    dir: Ino,
+    purpose: Purpose,
+    progress: Progress<'_>,
+) -> Outcome<Who> {
     let _lock = begin_projects(id, fs, progress).await?;
     if let Some(who) = who_is(fs, Subject::Directory(dir.0)).await? {
         return Ok(who);
     }
-    let project = fs.add_project(dir).await.context(|| "cannot change the quota".into())?;
-    mark(fs, purpose, progress).await.map(|()| Who::Project(project))
+    let project = fs
+        .add_project(dir)
+        .await
+        .context(|| "cannot change the quota".into())?;
+    mark(fs, purpose, progress)
+        .await
+        .map(|()| Who::Project(project))
 }
 
 impl Node {
     /// Carries out an order for the quotas of a file system.
-    pub async fn order_quotas(self: &Arc<Self>, name: &str, order: QuotaOrder, answers: &Answers) -> Outcome<Answer> {
-        self.unless_out(name, answers, Box::pin(self.follow_quota_order(name, order, answers))).await
+    pub async fn order_quotas(
+        self: &Arc<Self>,
+        name: &str,
+        order: QuotaOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
+        self.unless_out(
+            name,
+            answers,
+            Box::pin(self.follow_quota_order(name, order, answers)),
+        )
+        .await
     }
 
-    async fn follow_quota_order(self: &Arc<Self>, name: &str, order: QuotaOrder, answers: &Answers) -> Outcome<Answer> {
+    async fn follow_quota_order(
+        self: &Arc<Self>,
+        name: &str,
+        order: QuotaOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
         let (id, fs) = self.filesystem(name).await?;
         let shown = match order {
             QuotaOrder::List(only) => return self.list_quotas(&fs, only).await.map(Answer::Quotas),
             QuotaOrder::Set { subject, .. } => Some(subject),
-            QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => bail!("{name} has no quotas"),
+            QuotaOrder::Recount | QuotaOrder::Remove(_) if !fs.has_quotas() => {
+                bail!("{name} has no quotas")
+            }
             QuotaOrder::Recount | QuotaOrder::Remove(_) => None,
         };
         let (node, changed, answers) = (self.clone(), fs.clone(), answers.clone());
-        in_full(async move { node.change_quotas(id, &changed, order, &mut tell(&answers)).await }).await?;
+        in_full(async move {
+            node.change_quotas(id, &changed, order, &mut tell(&answers))
+                .await
+        })
+        .await?;
         match order {
             QuotaOrder::Remove(_) => Ok(Answer::done("the quota is removed")),
             _ => self.list_quotas(&fs, shown).await.map(Answer::Quotas),
@@ -135,27 +206,51 @@ impl Node {
     /// The accounts that use more than their limits allow. It returns none if it cannot read them.
     pub async fn accounts_above_limits(&self, fs: &FileSystem) -> Vec<QuotaStatus> {
         let is_above = |account: &QuotaStatus| {
-            account.limit_bytes.is_some_and(|limit| account.used_bytes > limit)
-                || account.limit_files.is_some_and(|limit| account.files > limit)
+            account
+                .limit_bytes
+                .is_some_and(|limit| account.used_bytes > limit)
+                || account
+                    .limit_files
+                    .is_some_and(|limit| account.files > limit)
         };
-        self.list_quotas(fs, None).await.unwrap_or_default().accounts.into_iter().filter(is_above).collect()
+        self.list_quotas(fs, None)
+            .await
+            .unwrap_or_default()
+            .accounts
+            .into_iter()
+            .filter(is_above)
+            .collect()
     }
 
     /// The accounts with the newest changes of all nodes.
-    pub(crate) async fn list_quotas(&self, fs: &FileSystem, only: Option<Subject>) -> Outcome<QuotaList> {
+    pub(crate) async fn list_quotas(
+        &self,
+        fs: &FileSystem,
+        only: Option<Subject>,
+    ) -> Outcome<QuotaList> {
         let what = || "cannot read the accounts".to_owned();
-        let mut list = QuotaList { schema_version: SCHEMA_VERSION, ..QuotaList::default() };
+        let mut list = QuotaList {
+            schema_version: SCHEMA_VERSION,
+            ..QuotaList::default()
+        };
         if !fs.has_quotas() {
             return Ok(list);
         }
-        let wanted = if let Some(subject) = only { Some(who_is(fs, subject).await?) } else { None };
+        let wanted = if let Some(subject) = only {
+            Some(who_is(fs, subject).await?)
+        } else {
+            None
+        };
         fs.recall_shares().await.context(what)?;
         for (who, account) in fs.accounts().await.context(what)? {
             if wanted.is_none_or(|wanted| wanted == Some(who)) {
                 list.accounts.extend(status_of(fs, who, &account).await);
             }
         }
-        Ok(QuotaList { is_counting: self.needs_count(fs).await.context(what)?, ..list })
+        Ok(QuotaList {
+            is_counting: self.needs_count(fs).await.context(what)?,
+            ..list
+        })
     }
 
     async fn change_quotas(
@@ -168,36 +263,63 @@ impl Node {
         let what = || "cannot change the quota".to_owned();
         self.require(Level::SNAPSHOTS).await?;
         let set = async |who, bytes: NewLimit, files: NewLimit| {
-            let change = |old: Limit| Some(Limit { blocks: bytes.after(old.blocks, BLOCK), files: files.after(old.files, 1) });
+            let change = |old: Limit| {
+                Some(Limit {
+                    blocks: bytes.after(old.blocks, BLOCK),
+                    files: files.after(old.files, 1),
+                })
+            };
             fs.change_limit(who, &change).await.context(what)
         };
-        // After a crash, refusals come early until the count ends. So a higher limit must not wait for that count.
-        if let QuotaOrder::Set { subject, bytes, files } = order
+        // After a crash, refusals come early until the count ends. So a higher limit must not wait
+        // for that count.
+        if let QuotaOrder::Set {
+            subject,
+            bytes,
+            files,
+        } = order
             && let Some(who) = limited_account(fs, subject).await?
         {
             set(who, bytes, files).await?;
             return fs.recall_shares().await.context(what);
         }
         // An older daemon would change projects under the token of the count.
-        if let QuotaOrder::Set { subject: Subject::Directory(dir), bytes, files } = order
+        if let QuotaOrder::Set {
+            subject: Subject::Directory(dir),
+            bytes,
+            files,
+        } = order
             && fs.has_quotas()
             && self.config().level >= Level::TENANCIES
             && fs.has_no_names(Ino(dir)).await == Ok(true)
         {
-            set(make_project(id, fs, Ino(dir), Purpose::Ordinary, progress).await?, bytes, files).await?;
+            set(
+                make_project(id, fs, Ino(dir), Purpose::Ordinary, progress).await?,
+                bytes,
+                files,
+            )
+            .await?;
             return fs.recall_shares().await.context(what);
         }
         let _lock = Task::Quotas.task_lock(id, fs, progress).await?;
         match order {
-            QuotaOrder::Set { subject, bytes, files } => {
+            QuotaOrder::Set {
+                subject,
+                bytes,
+                files,
+            } => {
                 if self.config().snapshots_of(id).quota_file.is_none() {
                     require_space_to_count(fs).await?;
-                    self.snapshot_for_count(id, Some(fs.make_quota_file().await.context(what)?)).await?;
+                    self.snapshot_for_count(id, Some(fs.make_quota_file().await.context(what)?))
+                        .await?;
                 }
-                // A new project may lie in one whose marking a crash has interrupted. And a count that fails now leaves no border.
+                // A new project may lie in one whose marking a crash has interrupted. And a count
+                // that fails now leaves no border.
                 self.complete_accounts(id, fs, progress).await?;
                 let who = match (who_is(fs, subject).await?, subject) {
-                    (None, Subject::Directory(dir)) => make_project(id, fs, Ino(dir), Purpose::Upkeep, progress).await?,
+                    (None, Subject::Directory(dir)) => {
+                        make_project(id, fs, Ino(dir), Purpose::Upkeep, progress).await?
+                    }
                     (who, _) => who.unwrap_or(Who::Project(0)),
                 };
                 self.complete_accounts(id, fs, progress).await?;
@@ -212,7 +334,8 @@ impl Node {
                     fs.recall_shares().await.context(what)?;
                     mark(fs, Purpose::Upkeep, progress).await?;
                     drop(task_lock);
-                    // A full file system must get rid of a quota too. The upkeep counts when there is space.
+                    // A full file system must get rid of a quota too. The upkeep counts when there
+                    // is space.
                     if require_space_to_count(fs).await.is_ok() {
                         self.complete_accounts(id, fs, progress).await?;
                     }
@@ -234,8 +357,14 @@ impl Node {
         Ok(slots.into_iter().any(|slot| config.has_ended(slot)) || fs.has_unmarked().await?)
     }
 
-    /// Ends all markings, and counts if the quota file calls for it. The caller holds the token of [`Task::Quotas`].
-    pub(crate) async fn complete_accounts(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
+    /// Ends all markings, and counts if the quota file calls for it. The caller holds the token of
+    /// [`Task::Quotas`].
+    pub(crate) async fn complete_accounts(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
         // A marking takes no space, unless the snapshot of an earlier count is left.
         self.delete_counts(id).await?;
         drop(begin_projects(id, fs, progress).await?);
@@ -253,16 +382,30 @@ impl Node {
         let _lock = Task::Quotas.task_lock(id, fs, &mut |_, _, _| {}).await?;
         // Only an exact account proves that no inode names its project.
         fs.recall_shares().await.context(what)?;
-        if self.needs_count(fs).await.context(what)? { Ok(()) } else { fs.forget_projects(&dead).await.context(what) }
+        if self.needs_count(fs).await.context(what)? {
+            Ok(())
+        } else {
+            fs.forget_projects(&dead).await.context(what)
+        }
     }
 
     async fn delete_counts(&self, id: FsId) -> Outcome<()> {
         let config = self.config();
-        let hidden = config.snapshots_of(id).all.iter().filter(|snapshot| matches!(snapshot.title.origin, Origin::Count(_)));
-        self.delete_snapshots(id, hidden.map(|snapshot| snapshot.number).collect()).await
+        let hidden = config
+            .snapshots_of(id)
+            .all
+            .iter()
+            .filter(|snapshot| matches!(snapshot.title.origin, Origin::Count(_)));
+        self.delete_snapshots(id, hidden.map(|snapshot| snapshot.number).collect())
+            .await
     }
 
-    async fn count(self: &Arc<Self>, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<()> {
+    async fn count(
+        self: &Arc<Self>,
+        id: FsId,
+        fs: &FileSystem,
+        progress: Progress<'_>,
+    ) -> Outcome<()> {
         let what = || "cannot count the files".to_owned();
         let (slots, before) = (fs.open_slots().await.context(what)?, self.config());
         if !slots.iter().any(|slot| before.has_ended(*slot)) {
@@ -271,7 +414,9 @@ impl Node {
         require_space_to_count(fs).await?;
         let counted = async {
             let snapshot = self.snapshot_for_count(id, None).await?;
-            fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress).await.context(what)
+            fs.count(&snapshot, &slots, &|life| before.has_ended(life), progress)
+                .await
+                .context(what)
         };
         tokio::select! {
             biased;
@@ -291,7 +436,9 @@ impl Node {
 
     /// Gives this node's shares back, because another node needs them.
     pub(crate) async fn return_shares(&self, id: FsId, only: Option<Who>) {
-        let Some(fs) = self.open.lock().get(&id).and_then(|fs| fs.get().cloned()) else { return };
+        let Some(fs) = self.open.lock().get(&id).and_then(|fs| fs.get().cloned()) else {
+            return;
+        };
         if let Err(error) = fs.return_shares(only).await {
             tracing::warn!(%error, "cannot return this node's shares of the quotas");
         }

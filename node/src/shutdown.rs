@@ -14,7 +14,8 @@ const LONELY_POLLS: u32 = 10;
 /// How long a stopping node waits for all nodes to flush.
 const LEAVING_MAX: Duration = Duration::from_secs(8);
 
-/// How long a node that stops searches for the paths of lost files. It can read only cached data then.
+/// How long a node that stops searches for the paths of lost files. It can read only cached data
+/// then.
 const LAST_WORDS: Duration = Duration::from_millis(200);
 /// If the daemon has been unable to flush for this long, it exits without flushing.
 const STUCK: Duration = Duration::from_secs(2);
@@ -32,14 +33,21 @@ impl Node {
         while idle < time {
             tokio::time::sleep(LOOK).await;
             let written = self.mirror().backlog().written;
-            idle = if written == last { idle + LOOK } else { Duration::ZERO };
+            idle = if written == last {
+                idle + LOOK
+            } else {
+                Duration::ZERO
+            };
             last = written;
         }
     }
 
     /// Whether this node is leaving the cluster.
     pub fn is_leaving(&self) -> bool {
-        self.config().nodes.get(&self.cluster.local()).is_some_and(|node| node.leaving)
+        self.config()
+            .nodes
+            .get(&self.cluster.local())
+            .is_some_and(|node| node.leaving)
     }
 
     /// Returns when this node is leaving the cluster and has nothing that the others still need.
@@ -47,9 +55,17 @@ impl Node {
         let me = self.cluster.local();
         let left = |view: &View| {
             let node = view.config.nodes.get(&me);
-            view.member && node.is_some_and(|node| node.leaving && !node.voter) && !view.config.has_copies(me)
+            view.member
+                && node.is_some_and(|node| node.leaving && !node.voter)
+                && !view.config.has_copies(me)
         };
-        if self.cluster.view().wait_for(|view| left(view)).await.is_err() {
+        if self
+            .cluster
+            .view()
+            .wait_for(|view| left(view))
+            .await
+            .is_err()
+        {
             std::future::pending::<()>().await;
         }
     }
@@ -58,9 +74,20 @@ impl Node {
     pub fn written(&self) -> Written {
         let config = self.config();
         let open = self.open.lock();
-        let entry = |id: &FsId, fs| Some((config.filesystems.get(id)?.name.clone(), fs, self.sld.disk(*id)));
-        let all = open.iter().filter_map(|(id, fs)| entry(id, fs.get()?.clone()));
-        Written { cluster: self.cluster.clone(), filesystems: all.collect() }
+        let entry = |id: &FsId, fs| {
+            Some((
+                config.filesystems.get(id)?.name.clone(),
+                fs,
+                self.sld.disk(*id),
+            ))
+        };
+        let all = open
+            .iter()
+            .filter_map(|(id, fs)| entry(id, fs.get()?.clone()));
+        Written {
+            cluster: self.cluster.clone(),
+            filesystems: all.collect(),
+        }
     }
 
     /// Call this at the start of shutdown, before the daemon stops serving its mounts.
@@ -68,16 +95,21 @@ impl Node {
         self.ending.send_replace(true);
     }
 
-    /// Flushes the writes of all nodes. Call this once local writes have stopped. If all nodes stop together, the last ones have
-    /// no majority left to flush to.
+    /// Flushes the writes of all nodes. Call this once local writes have stopped. If all nodes stop
+    /// together, the last ones have no majority left to flush to.
     pub async fn take_leave(&self) {
         self.ending.send_replace(false);
         let alone = async {
-            // Without a majority nothing can be made durable, so there is no point in waiting for others.
+            // Without a majority nothing can be made durable, so there is no point in waiting for
+            // others.
             let mut polls = 0;
             while polls < LONELY_POLLS {
                 tokio::time::sleep(RETRY / 10).await;
-                polls = if self.cluster.lease_valid() { 0 } else { polls + 1 };
+                polls = if self.cluster.lease_valid() {
+                    0
+                } else {
+                    polls + 1
+                };
             }
         };
         let done = tokio::select! {
@@ -98,7 +130,8 @@ impl Node {
         self.open.lock().clear();
     }
 
-    /// Stops the tasks, makes writes durable, and releases this node's tokens. It needs the other nodes.
+    /// Stops the tasks, makes writes durable, and releases this node's tokens. It needs the other
+    /// nodes.
     pub async fn flush(&self) {
         self.halt();
         if let Err(e) = self.sld.shutdown().await {
@@ -106,9 +139,13 @@ impl Node {
         }
     }
 
-    /// Closes this node's disks, with every block at its home and the newest configuration on each. It needs no other node.
+    /// Closes this node's disks, with every block at its home and the newest configuration on each.
+    /// It needs no other node.
     pub async fn close_disks(&self) {
-        if tokio::time::timeout(CONFIG_TIME_MAX, self.mirror.until_config_is_on_own_disks()).await.is_err() {
+        if tokio::time::timeout(CONFIG_TIME_MAX, self.mirror.until_config_is_on_own_disks())
+            .await
+            .is_err()
+        {
             tracing::warn!("writing the configuration to a disk took too long");
         }
         self.mirror.shutdown().await;
@@ -127,7 +164,9 @@ impl Written {
     pub async fn is_stuck(&self) {
         let is_stuck = || {
             let disks = self.filesystems.iter().map(|(.., disk)| disk);
-            let mut changed = disks.filter(|disk| disk.status().dirty_bytes > 0).peekable();
+            let mut changed = disks
+                .filter(|disk| disk.status().dirty_bytes > 0)
+                .peekable();
             if changed.peek().is_some() {
                 return changed.all(|disk| disk.is_stuck_for() >= STUCK_WITH_CHANGES);
             }
@@ -142,14 +181,29 @@ impl Written {
     pub async fn tell_lost(&self, node: &Node) -> bool {
         let mut losses = Vec::new();
         for (name, fs, disk) in &self.filesystems {
-            let inode = |object| if let ObjectId::Inode(ino) = object { Some(Ino(ino)) } else { None };
+            let inode = |object| {
+                if let ObjectId::Inode(ino) = object {
+                    Some(Ino(ino))
+                } else {
+                    None
+                }
+            };
             let files: Vec<Ino> = disk.dirty_objects().into_iter().filter_map(inode).collect();
             if !files.is_empty() {
-                losses.extend(node.add_loss(loss_now(node, Cause::Stop, name, &files)).map(|loss| (fs, loss)));
+                losses.extend(
+                    node.add_loss(loss_now(node, Cause::Stop, name, &files))
+                        .map(|loss| (fs, loss)),
+                );
             }
         }
         for (fs, loss) in &losses {
-            name_files(node, &fs.for_purpose(sld::Purpose::LastKnown), loss, LAST_WORDS).await;
+            name_files(
+                node,
+                &fs.for_purpose(sld::Purpose::LastKnown),
+                loss,
+                LAST_WORDS,
+            )
+            .await;
         }
         !losses.is_empty()
     }

@@ -1,12 +1,15 @@
 //! Makes and deletes snapshots. `docs/protocol.md` describes the steps of a snapshot point.
 //!
 //! Invariants:
-//! - A snapshot exists only if each node of one recovered epoch has stopped its writers and flushed.
+//! - A snapshot exists only if each node of one recovered epoch has stopped its writers and
+//!   flushed.
 //! - A slow node fails a snapshot point before any writer stops.
-//! - No snapshot point begins in the first minute of a node's absence, because it would cost that node its unwritten changes.
+//! - No snapshot point begins in the first minute of a node's absence, because it would cost that
+//!   node its unwritten changes.
 //! - No sweep begins before each node has flushed what it had prepared for the deleted snapshots.
 //!
-//! Excludes: the commit barrier (`sld`), the kept blocks (`fs`), and the work that needs no command (`upkeep::snapshots`).
+//! Excludes: the commit barrier (`sld`), the kept blocks (`fs`), and the work that needs no command
+//! (`upkeep::snapshots`).
 
 mod commands;
 pub(crate) mod holds;
@@ -18,8 +21,8 @@ use crate::questions::{SnapshotReply, SnapshotStep};
 use crate::report::answer::Answer;
 use crate::report::status::node_name;
 use cluster::config::{
-    Attempt, Command, Config, Expiry, Level, MemberState, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotCommand,
-    SnapshotPoint, Title,
+    Attempt, Command, Config, Expiry, Level, MemberState, Origin, PoolCommand, RetentionCommand,
+    Snapshot, SnapshotCommand, SnapshotPoint, Title,
 };
 use cluster::{BoxFuture, FsId, Layer, NodeId, VecSet, View};
 use fs::upkeep::check::Progress;
@@ -33,7 +36,8 @@ use tokio::time::{Instant, sleep, timeout};
 const TRYING_MAX: Duration = Duration::from_secs(15);
 /// The number of attempts that a snapshot point gets while others come first.
 const ATTEMPTS_MIN: u32 = 3;
-/// How long a coordinator waits until each node has little left to write. A slow link can need minutes for a full write-behind.
+/// How long a coordinator waits until each node has little left to write. A slow link can need
+/// minutes for a full write-behind.
 const DRAIN_MAX: Duration = Duration::from_secs(120);
 /// How long a command waits for a cluster that cannot serve the file system.
 const OUTAGE_MAX: Duration = Duration::from_secs(20);
@@ -46,7 +50,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The interval between two signs of life during a wait.
 const LOCK_LOOK: Duration = Duration::from_secs(3);
 
-/// The tasks of a file system that one node runs at a time. The collector is number 1, and `sld` has number 4 for early data.
+/// The tasks of a file system that one node runs at a time. The collector is number 1, and `sld`
+/// has number 4 for early data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Task {
     Expiry = 2,
@@ -57,7 +62,12 @@ pub(crate) enum Task {
 
 impl Task {
     /// Takes the task's token.
-    pub(crate) async fn task_lock(self, id: FsId, fs: &FileSystem, progress: Progress<'_>) -> Outcome<TokenSet> {
+    pub(crate) async fn task_lock(
+        self,
+        id: FsId,
+        fs: &FileSystem,
+        progress: Progress<'_>,
+    ) -> Outcome<TokenSet> {
         let wanted = [(ObjectId::Task(id.0, self as u32), Mode::Exclusive)];
         loop {
             match timeout(LOCK_LOOK, fs.disk().acquire(&wanted)).await {
@@ -82,7 +92,12 @@ fn obstacle(view: &View, fs: FsId) -> Option<&'static str> {
     let mut own = config.mirrors.values().filter(|mirror| mirror.fs == fs);
     if !view.member || view.recovered != Layer::Fs {
         Some("the cluster is recovering, or this node has no majority")
-    } else if !own.all(|mirror| mirror.members.iter().any(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))) {
+    } else if !own.all(|mirror| {
+        mirror
+            .members
+            .iter()
+            .any(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
+    }) {
         Some("a part of the file system has no current copy within reach")
     } else {
         None
@@ -95,7 +110,8 @@ impl Node {
         self.wall_clock() / 1_000_000_000
     }
 
-    /// Carries out a command, and tells its client that the daemon lives. An outage of the file system ends the wait.
+    /// Carries out a command, and tells its client that the daemon lives. An outage of the file
+    /// system ends the wait.
     pub(crate) async fn unless_out(
         &self,
         fs: &str,
@@ -107,7 +123,11 @@ impl Node {
         let outage = async {
             loop {
                 sleep(LOCK_LOOK).await;
-                tell(answers)(&self.wait().map(|wait| wait.to_string()).unwrap_or_default(), 0, 0);
+                tell(answers)(
+                    &self.wait().map(|wait| wait.to_string()).unwrap_or_default(),
+                    0,
+                    0,
+                );
                 let alone = (!self.is_in_majority()).then_some("this node has no majority");
                 match alone.or_else(|| obstacle(&self.cluster.view().borrow(), id)) {
                     None => served = Instant::now(),
@@ -128,7 +148,8 @@ impl Node {
         Expiry::At(self.wall_seconds() + holds::LIFETIME_S)
     }
 
-    /// Makes a snapshot. It gets a new identity unless the caller gives one. Below [`Level::HOLDS`], it never expires.
+    /// Makes a snapshot. It gets a new identity unless the caller gives one. Below
+    /// [`Level::HOLDS`], it never expires.
     ///
     /// # Errors
     /// If the name is bad or taken, some node is too old, or the cluster cannot flush.
@@ -141,33 +162,73 @@ impl Node {
         expiry: Option<Expiry>,
     ) -> Outcome<Snapshot> {
         let (id, _) = self.filesystem(fs).await?;
-        let title = Title { name, uuid: uuid.unwrap_or_else(|| self.host.random()), taken: 0, origin };
+        let title = Title {
+            name,
+            uuid: uuid.unwrap_or_else(|| self.host.random()),
+            taken: 0,
+            origin,
+        };
         // A typing error must not switch the feature on.
-        self.config().admit_snapshot(id, &title, expiry).map_err(Failure::new)?;
+        self.config()
+            .admit_snapshot(id, &title, expiry)
+            .map_err(Failure::new)?;
         self.require(Level::SNAPSHOTS).await?;
-        self.make_snapshot(id, Wanted { title, quota_file: None, expiry }).await
+        self.make_snapshot(
+            id,
+            Wanted {
+                title,
+                quota_file: None,
+                expiry,
+            },
+        )
+        .await
     }
 
     /// Makes a snapshot that only this daemon sees, for a count. It switches a new quota file on.
-    pub(crate) async fn snapshot_for_count(self: &Arc<Self>, fs: FsId, quota_file: Option<Ino>) -> Outcome<Snapshot> {
+    pub(crate) async fn snapshot_for_count(
+        self: &Arc<Self>,
+        fs: FsId,
+        quota_file: Option<Ino>,
+    ) -> Outcome<Snapshot> {
         let origin = Origin::Count(self.config().life_of(self.cluster.local()));
-        let title = Title { uuid: self.host.random(), origin, ..Title::default() };
-        self.make_snapshot(fs, Wanted { title, quota_file, expiry: None }).await
+        let title = Title {
+            uuid: self.host.random(),
+            origin,
+            ..Title::default()
+        };
+        self.make_snapshot(
+            fs,
+            Wanted {
+                title,
+                quota_file,
+                expiry: None,
+            },
+        )
+        .await
     }
 
-    /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of their own.
+    /// A caller that leaves must not keep the writers waiting, so the attempts run in a task of
+    /// their own.
     async fn make_snapshot(self: &Arc<Self>, fs: FsId, wanted: Wanted) -> Outcome<Snapshot> {
         let (node, (sender, receiver)) = (self.clone(), tokio::sync::oneshot::channel());
         self.spawn(async move {
-            let made = node.try_snapshots(fs, &wanted, &|| !sender.is_closed()).await;
+            let made = node
+                .try_snapshots(fs, &wanted, &|| !sender.is_closed())
+                .await;
             _ = sender.send(made);
         });
         receiver.await.context(|| "the daemon is stopping".into())?
     }
 
-    async fn try_snapshots(&self, fs: FsId, wanted: &Wanted, is_wanted: &(dyn Fn() -> bool + Sync)) -> Outcome<Snapshot> {
+    async fn try_snapshots(
+        &self,
+        fs: FsId,
+        wanted: &Wanted,
+        is_wanted: &(dyn Fn() -> bool + Sync),
+    ) -> Outcome<Snapshot> {
         let (title, mut began) = (&wanted.title, Instant::now());
-        let is_own = |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
+        let is_own =
+            |made: &&Snapshot| (&made.title.name, made.title.uuid) == (&title.name, title.uuid);
         let mut attempts = 0;
         loop {
             while self.sld.awaited().is_some() {
@@ -178,7 +239,9 @@ impl Node {
                 }
                 (began, attempts) = (Instant::now(), 0);
             }
-            self.config().admit_snapshot(fs, title, wanted.expiry).map_err(Failure::new)?;
+            self.config()
+                .admit_snapshot(fs, title, wanted.expiry)
+                .map_err(Failure::new)?;
             let tried = self.try_snapshot(fs, wanted).await;
             let config = self.config();
             if let Some(made) = config.snapshots_of(fs).all.iter().find(is_own) {
@@ -188,9 +251,14 @@ impl Node {
             }
             // One long drain may use up the time, and another snapshot point may then come first.
             attempts += 1;
-            if began.elapsed() > TRYING_MAX && self.sld.awaited().is_none() && (tried.is_err() || attempts >= ATTEMPTS_MIN) {
-                let why =
-                    tried.err().map_or_else(|| "other snapshots or a change of the cluster came first".into(), |why| why.message);
+            if began.elapsed() > TRYING_MAX
+                && self.sld.awaited().is_none()
+                && (tried.is_err() || attempts >= ATTEMPTS_MIN)
+            {
+                let why = tried.err().map_or_else(
+                    || "other snapshots or a change of the cluster came first".into(),
+                    |why| why.message,
+                );
                 bail!("no snapshot was taken: {why}; see 'pulsar status', and try again");
             }
             sleep(PAUSE).await;
@@ -201,11 +269,15 @@ impl Node {
     async fn try_snapshot(&self, fs: FsId, wanted: &Wanted) -> Outcome<()> {
         let ready = || {
             let view = self.cluster.view().borrow().clone();
-            obstacle(&view, fs).map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
+            obstacle(&view, fs)
+                .map_or_else(|| Ok(view.config.clone()), |why| Err(Failure::new(why)))
         };
         // Each request keeps the quick nodes ready, too.
         let began = Instant::now();
-        while let Err(slow) = self.step(&*ready()?, SnapshotStep::Prepare(fs), HOLD_MAX).await {
+        while let Err(slow) = self
+            .step(&*ready()?, SnapshotStep::Prepare(fs), HOLD_MAX)
+            .await
+        {
             if began.elapsed() > DRAIN_MAX {
                 return Err(slow);
             }
@@ -218,17 +290,48 @@ impl Node {
         }
         let attempt = config.attempt(fs);
         let taken = async {
-            let counter = self.step(&config, SnapshotStep::Hold(fs, attempt), HOLD_MAX).await?;
-            let (title, quota_file) =
-                (Title { taken: self.wall_seconds(), ..wanted.title.clone() }, wanted.quota_file.map(|ino| ino.0));
+            let counter = self
+                .step(&config, SnapshotStep::Hold(fs, attempt), HOLD_MAX)
+                .await?;
+            let (title, quota_file) = (
+                Title {
+                    taken: self.wall_seconds(),
+                    ..wanted.title.clone()
+                },
+                wanted.quota_file.map(|ino| ino.0),
+            );
             if config.level < Level::HOLDS {
-                return self.change_snapshots(fs, SnapshotCommand::Take { attempt, counter, title, quota_file }).await;
+                return self
+                    .change_snapshots(
+                        fs,
+                        SnapshotCommand::Take {
+                            attempt,
+                            counter,
+                            title,
+                            quota_file,
+                        },
+                    )
+                    .await;
             }
-            self.change_retention(fs, RetentionCommand::Take { attempt, counter, title, quota_file, expiry: wanted.expiry }).await
+            self.change_retention(
+                fs,
+                RetentionCommand::Take {
+                    attempt,
+                    counter,
+                    title,
+                    quota_file,
+                    expiry: wanted.expiry,
+                },
+            )
+            .await
         };
         let taken = taken.await;
         if taken.is_err() {
-            self.commit(Command::Pool(PoolCommand::Snapshots(fs, SnapshotCommand::Abandon(attempt)))).await?;
+            self.commit(Command::Pool(PoolCommand::Snapshots(
+                fs,
+                SnapshotCommand::Abandon(attempt),
+            )))
+            .await?;
         }
         self.until_ended(fs, attempt).await;
         taken
@@ -236,11 +339,21 @@ impl Node {
 
     /// Waits until the nodes know the snapshots of a configuration, but not long for a silent one.
     pub(crate) async fn spread_revision(&self, config: &Config, fs: FsId) {
-        let _ = self.step(config, SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision), NEWS_TIME_MAX).await;
+        let _ = self
+            .step(
+                config,
+                SnapshotStep::CatchUp(fs, config.snapshots_of(fs).revision),
+                NEWS_TIME_MAX,
+            )
+            .await;
     }
 
     async fn until_ended(&self, fs: FsId, attempt: Attempt) {
-        let _ = self.cluster.view().wait_for(|view| view.config.attempt(fs) != attempt).await;
+        let _ = self
+            .cluster
+            .view()
+            .wait_for(|view| view.config.attempt(fs) != attempt)
+            .await;
     }
 
     /// Makes all nodes of a configuration take a step. Returns the highest of their clocks.
@@ -249,15 +362,28 @@ impl Node {
         let replies = self.ask_within::<SnapshotReply>(&nodes, step, limit).await;
         let clock_of = |node: &NodeId| {
             let clock = replies.get(node).and_then(|reply| reply.clock);
-            clock.ok_or_else(|| Failure::new(format!("node {} has not flushed in time", node_name(config, *node))))
+            clock.ok_or_else(|| {
+                Failure::new(format!(
+                    "node {} has not flushed in time",
+                    node_name(config, *node)
+                ))
+            })
         };
-        nodes.iter().try_fold(0, |highest, node| Ok(clock_of(node)?.max(highest)))
+        nodes
+            .iter()
+            .try_fold(0, |highest, node| Ok(clock_of(node)?.max(highest)))
     }
 
-    /// Takes a step for a coordinator. This opens the disk, so the commit barrier also binds a later mount.
+    /// Takes a step for a coordinator. This opens the disk, so the commit barrier also binds a
+    /// later mount.
     pub(crate) fn take_step(&self, step: SnapshotStep) -> BoxFuture<'static, SnapshotReply> {
-        let (SnapshotStep::Prepare(fs) | SnapshotStep::Hold(fs, _) | SnapshotStep::CatchUp(fs, _)) = step;
-        let disk = self.config().filesystems.contains_key(&fs).then(|| self.sld.disk(fs));
+        let (SnapshotStep::Prepare(fs) | SnapshotStep::Hold(fs, _) | SnapshotStep::CatchUp(fs, _)) =
+            step;
+        let disk = self
+            .config()
+            .filesystems
+            .contains_key(&fs)
+            .then(|| self.sld.disk(fs));
         let clock = async move {
             match step {
                 SnapshotStep::Prepare(_) => disk?.prepare_snapshot().await.then_some(0),
@@ -269,8 +395,11 @@ impl Node {
         Box::pin(async move {
             // The coordinator has given up by then.
             let clock = timeout(FLUSH_MAX, clock).await.ok().flatten();
-            // A new daemon cannot flush the writes of its predecessor. Only the recovery of the next epoch settles them.
-            SnapshotReply { clock: clock.filter(|_| view.borrow().member) }
+            // A new daemon cannot flush the writes of its predecessor. Only the recovery of the
+            // next epoch settles them.
+            SnapshotReply {
+                clock: clock.filter(|_| view.borrow().member),
+            }
         })
     }
 
@@ -279,44 +408,72 @@ impl Node {
     /// # Errors
     /// If the cluster refuses that. Without a majority this waits.
     pub async fn change_snapshots(&self, fs: FsId, command: SnapshotCommand) -> Outcome<()> {
-        self.propose(Command::Pool(PoolCommand::Snapshots(fs, command))).await.map(drop)
+        self.propose(Command::Pool(PoolCommand::Snapshots(fs, command)))
+            .await
+            .map(drop)
     }
 
-    pub(crate) async fn change_retention(&self, fs: FsId, command: RetentionCommand) -> Outcome<()> {
-        self.propose(Command::Pool(PoolCommand::Retention(fs, command))).await.map(drop)
+    pub(crate) async fn change_retention(
+        &self,
+        fs: FsId,
+        command: RetentionCommand,
+    ) -> Outcome<()> {
+        self.propose(Command::Pool(PoolCommand::Retention(fs, command)))
+            .await
+            .map(drop)
     }
 
     /// Deletes those of these snapshots that nobody holds. The upkeep frees their blocks.
-    pub async fn delete_snapshots(&self, fs: FsId, mut numbers: VecSet<SnapshotPoint>) -> Outcome<()> {
+    pub async fn delete_snapshots(
+        &self,
+        fs: FsId,
+        mut numbers: VecSet<SnapshotPoint>,
+    ) -> Outcome<()> {
         // The caller may have dropped a guard just now.
         self.record_holds(fs).await;
         let config = self.config();
         numbers.retain(|number| !config.retention_of(fs).holds(*number));
         match config.level {
             _ if numbers.is_empty() => Ok(()),
-            level if level < Level::HOLDS => self.change_snapshots(fs, SnapshotCommand::Delete(numbers)).await,
-            _ => self.change_retention(fs, RetentionCommand::Thin(numbers)).await,
+            level if level < Level::HOLDS => {
+                self.change_snapshots(fs, SnapshotCommand::Delete(numbers))
+                    .await
+            }
+            _ => {
+                self.change_retention(fs, RetentionCommand::Thin(numbers))
+                    .await
+            }
         }
     }
 
-    /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep theirs.
+    /// Frees the blocks of all deleted snapshots. Returns the number of damaged inodes that keep
+    /// theirs.
     pub(crate) async fn free_deleted(&self, name: &str, progress: Progress<'_>) -> Outcome<u64> {
         let (id, fs) = self.filesystem(name).await?;
         obstacle(&self.cluster.view().borrow(), id).map_or(Ok(()), |why| Err(Failure::new(why)))?;
         let _lock = Task::Expiry.task_lock(id, &fs, progress).await?;
         let config = self.config();
         let snapshots = config.snapshots_of(id);
-        let Some(counter) = snapshots.unswept else { return Ok(0) };
+        let Some(counter) = snapshots.unswept else {
+            return Ok(0);
+        };
         if !config.suspects(id).is_empty() {
             bail!("the repair after the accepted loss must end first");
         }
-        self.step(&config, SnapshotStep::CatchUp(id, snapshots.revision), FLUSH_MAX).await?;
+        self.step(
+            &config,
+            SnapshotStep::CatchUp(id, snapshots.revision),
+            FLUSH_MAX,
+        )
+        .await?;
         let are_all_up = config.up().len() == config.nodes.len();
         let skipped = fs
             .for_purpose(Purpose::Upkeep)
             .expire(counter, are_all_up, progress)
             .await
             .context(|| "the sweep has stopped".into())?;
-        self.change_snapshots(id, SnapshotCommand::Swept(snapshots.revision)).await.map(|()| skipped)
+        self.change_snapshots(id, SnapshotCommand::Swept(snapshots.revision))
+            .await
+            .map(|()| skipped)
     }
 }

@@ -1,4 +1,5 @@
-//! Samples this node's unfinished work, and keeps its stalls ready for reports. `status::stalls` has the rule.
+//! Samples this node's unfinished work, and keeps its stalls ready for reports. `status::stalls`
+//! has the rule.
 //!
 //! Invariant: a report that the sampler has not renewed for 10 s is itself a stall.
 
@@ -6,7 +7,9 @@ use crate::node::Node;
 use crate::questions::{HoldersReply, NodeFacts};
 use crate::report::events::Kind;
 use crate::report::status::Problem;
-use crate::report::status::stalls::{Awaited, Motion, Names, STALL, Sample, Stall, Wait, Waiter, Watch};
+use crate::report::status::stalls::{
+    Awaited, Motion, Names, STALL, Sample, Stall, Wait, Waiter, Watch,
+};
 use cluster::{Channel, DiskId, FsId, Instant, Layer, NodeId, VecMap, View};
 use mirror::Backlog;
 use parking_lot::Mutex;
@@ -55,7 +58,12 @@ struct Known {
 impl Stalls {
     /// The last report of another node, unless it is outdated.
     pub(crate) fn heard(&self, node: NodeId, now: Instant) -> Option<Progress> {
-        self.0.lock().others.get(&node).filter(|(at, _)| now.since(*at) < STALL).map(|(_, progress)| progress.clone())
+        self.0
+            .lock()
+            .others
+            .get(&node)
+            .filter(|(at, _)| now.since(*at) < STALL)
+            .map(|(_, progress)| progress.clone())
     }
 }
 
@@ -69,18 +77,37 @@ pub(crate) async fn sample(node: Weak<Node>) {
     }
 }
 
-/// Asks the other nodes for their progress until this node stops. So it also notices a daemon that only sends heartbeats.
+/// Asks the other nodes for their progress until this node stops. So it also notices a daemon that
+/// only sends heartbeats.
 pub(crate) async fn ask_others(node: Weak<Node>) {
     while let Some(node) = node.upgrade() {
-        let (up, missed) = (Vec::from_iter(node.config().up()), node.stalls.0.lock().missed_tokens.clone());
-        let holders = async { if missed.is_empty() { VecMap::new() } else { node.ask::<HoldersReply>(&up, missed).await } };
+        let (up, missed) = (
+            Vec::from_iter(node.config().up()),
+            node.stalls.0.lock().missed_tokens.clone(),
+        );
+        let holders = async {
+            if missed.is_empty() {
+                VecMap::new()
+            } else {
+                node.ask::<HoldersReply>(&up, missed).await
+            }
+        };
         let (facts, holders) = tokio::join!(node.ask::<NodeFacts>(&up, ()), holders);
         let now = node.cluster().now();
         {
             let mut known = node.stalls.0.lock();
-            known.holders = holders.into_values().flat_map(|facts| facts.holders).collect();
-            known.others.extend(facts.into_iter().map(|(other, NodeFacts { progress, .. })| (other, (now, progress))));
-            known.others.retain(|other, _| *other != node.cluster().local() && up.contains(other));
+            known.holders = holders
+                .into_values()
+                .flat_map(|facts| facts.holders)
+                .collect();
+            known.others.extend(
+                facts
+                    .into_iter()
+                    .map(|(other, NodeFacts { progress, .. })| (other, (now, progress))),
+            );
+            known
+                .others
+                .retain(|other, _| *other != node.cluster().local() && up.contains(other));
         }
         drop(node);
         sleep(ASK_EVERY).await;
@@ -90,29 +117,55 @@ pub(crate) async fn ask_others(node: Weak<Node>) {
 impl Node {
     /// This node's report about its progress.
     pub(crate) fn progress(&self) -> Progress {
-        let Some((at, progress)) = self.stalls.0.lock().own.clone() else { return Progress::default() };
+        let Some((at, progress)) = self.stalls.0.lock().own.clone() else {
+            return Progress::default();
+        };
         let idle = self.cluster().now().since(at);
         if idle < STALL {
             return progress;
         }
-        self.describe(&[Stall { waiter: Waiter::Threads, on: Awaited::Itself, idle }], &[])
+        self.describe(
+            &[Stall {
+                waiter: Waiter::Threads,
+                on: Awaited::Itself,
+                idle,
+            }],
+            &[],
+        )
     }
 
-    /// The file systems in which programs on this node wait for a disk or for another node, each with the longest wait. That begins
-    /// long before a stall shows in the status.
+    /// The file systems in which programs on this node wait for a disk or for another node, each
+    /// with the longest wait. That begins long before a stall shows in the status.
     pub fn held_up(&self) -> VecMap<FsId, Duration> {
         self.stalls.0.lock().held_up.clone()
     }
 
     /// The holders of those tokens that this node manages.
     pub(crate) fn holders(&self, objects: &[ObjectId]) -> Vec<(ObjectId, NodeId)> {
-        objects.iter().flat_map(|object| self.sld().holders(*object).into_iter().map(|node| (*object, node))).collect()
+        objects
+            .iter()
+            .flat_map(|object| {
+                self.sld()
+                    .holders(*object)
+                    .into_iter()
+                    .map(|node| (*object, node))
+            })
+            .collect()
     }
 
     fn describe(&self, stalls: &[Stall], holders: &[(ObjectId, NodeId)]) -> Progress {
         Progress {
-            stalls: Names { config: &self.config(), me: self.cluster().local(), holders }.problems(stalls),
-            stalled_s: stalls.iter().map(|stall| stall.idle.as_secs()).max().unwrap_or(0),
+            stalls: Names {
+                config: &self.config(),
+                me: self.cluster().local(),
+                holders,
+            }
+            .problems(stalls),
+            stalled_s: stalls
+                .iter()
+                .map(|stall| stall.idle.as_secs())
+                .max()
+                .unwrap_or(0),
             ..Progress::default()
         }
     }
@@ -122,17 +175,38 @@ impl Node {
         let (strides, cleared) = (self.strides(&backlog), backlog.cleared);
         watch.observe(now, self.sample(&backlog, &strides));
         let mut known = self.stalls.0.lock();
-        let current = known.others.values().filter(|(at, _)| now.since(*at) < STALL);
-        let stalls = watch.stalls(now, current.filter_map(|(_, progress)| progress.slow_for).max());
-        let progress = Progress { slow_for: watch.slow_for(now), strides, cleared, ..self.describe(&stalls, &known.holders) };
-        let was_stalled = known.own.as_ref().is_some_and(|(_, before)| !before.stalls.is_empty());
+        let current = known
+            .others
+            .values()
+            .filter(|(at, _)| now.since(*at) < STALL);
+        let stalls = watch.stalls(
+            now,
+            current.filter_map(|(_, progress)| progress.slow_for).max(),
+        );
+        let progress = Progress {
+            slow_for: watch.slow_for(now),
+            strides,
+            cleared,
+            ..self.describe(&stalls, &known.holders)
+        };
+        let was_stalled = known
+            .own
+            .as_ref()
+            .is_some_and(|(_, before)| !before.stalls.is_empty());
         match progress.stalls.first() {
             Some(first) if !was_stalled => self.events().add(Kind::Stall, true, first.what.clone()),
-            None if was_stalled => self.events().add(Kind::Stall, false, "the work of this node advances again"),
+            None if was_stalled => {
+                self.events()
+                    .add(Kind::Stall, false, "the work of this node advances again")
+            }
             _ => {}
         }
         let config = self.config();
-        known.held_up = config.filesystems.keys().filter_map(|fs| Some((*fs, watch.held_up(now, &config, *fs)?))).collect();
+        known.held_up = config
+            .filesystems
+            .keys()
+            .filter_map(|fs| Some((*fs, watch.held_up(now, &config, *fs)?)))
+            .collect();
         known.missed_tokens = watch.missed_tokens(now);
         known.own = Some((now, progress));
     }
@@ -141,40 +215,82 @@ impl Node {
         let (config, mut strides) = (self.config(), Vec::new());
         for node in config.up() {
             let of_link = self.cluster().transport().strides(node, Channel::Mirror);
-            let own = config.disks.iter().filter(|(_, disk)| disk.node == self.cluster().local());
-            strides.extend(own.map(|(id, _)| (*id, node, of_link + backlog.strides.get(&(*id, node)).unwrap_or(&0))));
+            let own = config
+                .disks
+                .iter()
+                .filter(|(_, disk)| disk.node == self.cluster().local());
+            strides.extend(own.map(|(id, _)| {
+                (
+                    *id,
+                    node,
+                    of_link + backlog.strides.get(&(*id, node)).unwrap_or(&0),
+                )
+            }));
         }
         strides
     }
 
     /// Adds up the work of each disk for this node. `own` are the strides of this node's disks.
-    fn motions(&self, view: &View, backlog: &Backlog, own: &[(DiskId, NodeId, u64)]) -> VecMap<DiskId, Motion> {
+    fn motions(
+        &self,
+        view: &View,
+        backlog: &Backlog,
+        own: &[(DiskId, NodeId, u64)],
+    ) -> VecMap<DiskId, Motion> {
         let (transport, mut motions) = (self.cluster().transport(), VecMap::new());
         for (id, disk) in &view.config.disks {
             let replies = backlog.written.get(id).copied().unwrap_or(0);
-            motions.insert(*id, Motion { replies, strides: transport.strides(disk.node, Channel::Mirror) });
+            motions.insert(
+                *id,
+                Motion {
+                    replies,
+                    strides: transport.strides(disk.node, Channel::Mirror),
+                },
+            );
         }
         let known = self.stalls.0.lock();
-        let all = known.others.values().flat_map(|(_, progress)| &progress.strides).chain(own);
+        let all = known
+            .others
+            .values()
+            .flat_map(|(_, progress)| &progress.strides)
+            .chain(own);
         for (disk, _, strides) in all.filter(|(_, writer, _)| *writer == view.me) {
-            motions.entry(*disk).and_modify(|motion| motion.strides = motion.strides.wrapping_add(*strides));
+            motions
+                .entry(*disk)
+                .and_modify(|motion| motion.strides = motion.strides.wrapping_add(*strides));
         }
         motions
     }
 
     fn sample(&self, backlog: &Backlog, strides: &[(DiskId, NodeId, u64)]) -> Sample {
-        let (calls, view) = (self.sld().calls().sample(), self.cluster().view().borrow().clone());
+        let (calls, view) = (
+            self.sld().calls().sample(),
+            self.cluster().view().borrow().clone(),
+        );
         let mut waits = BTreeMap::new();
         let mut add = |waiter, on, steps| waits.insert(waiter, Wait { on, steps });
         add(Waiter::Threads, Awaited::Itself, calls.thread_steps);
-        let places = calls.waiting.iter().filter_map(|(number, (_, fs, _))| Some((*number, (*fs)?))).collect();
+        let places = calls
+            .waiting
+            .iter()
+            .filter_map(|(number, (_, fs, _))| Some((*number, (*fs)?)))
+            .collect();
         for (number, (name, _, trace)) in calls.waiting {
-            add(Waiter::Call(number, name), Awaited::Cause(trace.cause), trace.steps);
+            add(
+                Waiter::Call(number, name),
+                Awaited::Cause(trace.cause),
+                trace.steps,
+            );
         }
-        // Outside the majority, the other work waits for the majority alone, and the status says so.
+        // Outside the majority, the other work waits for the majority alone, and the status says
+        // so.
         if view.member && self.cluster().lease_valid() {
             for &disk in &backlog.awaited {
-                add(Waiter::DiskWrites(disk), Awaited::Itself, backlog.written.get(&disk).copied().unwrap_or(0));
+                add(
+                    Waiter::DiskWrites(disk),
+                    Awaited::Itself,
+                    backlog.written.get(&disk).copied().unwrap_or(0),
+                );
             }
             for &mirror in &backlog.unreachable {
                 add(Waiter::MirrorWrites(mirror), Awaited::Itself, 0);
@@ -183,26 +299,71 @@ impl Node {
                 add(Waiter::Recovery, on, backlog.compared);
             }
             let disks = self.mirror().status().disks;
-            let resyncs = || disks.iter().flat_map(|disk| &disk.copies).filter_map(|copy| Some((copy.mirror, copy.resync?)));
+            let resyncs = || {
+                disks
+                    .iter()
+                    .flat_map(|disk| &disk.copies)
+                    .filter_map(|copy| Some((copy.mirror, copy.resync?)))
+            };
             if let Some((mirror, _)) = resyncs().max_by_key(|(_, resync)| resync.scanned) {
-                add(Waiter::Resync, Awaited::Copies(mirror), resyncs().map(|(_, resync)| resync.scanned + resync.copied).sum());
+                add(
+                    Waiter::Resync,
+                    Awaited::Copies(mirror),
+                    resyncs()
+                        .map(|(_, resync)| resync.scanned + resync.copied)
+                        .sum(),
+                );
             }
-            let has_waste = |disk| view.config.serves(disk) && view.config.disks.get(&disk).is_some_and(|d| !d.waste.is_empty());
+            let has_waste = |disk| {
+                view.config.serves(disk)
+                    && view
+                        .config
+                        .disks
+                        .get(&disk)
+                        .is_some_and(|d| !d.waste.is_empty())
+            };
             if disks.iter().any(|disk| has_waste(disk.disk)) {
                 add(Waiter::Zeroing, Awaited::Itself, backlog.cleared);
             }
             let known = self.stalls.0.lock();
-            for other in view.config.up().into_iter().filter(|other| *other != view.me) {
-                add(Waiter::Question(other), Awaited::Itself, known.others.get(&other).map_or(0, |(at, _)| at.0));
+            for other in view
+                .config
+                .up()
+                .into_iter()
+                .filter(|other| *other != view.me)
+            {
+                add(
+                    Waiter::Question(other),
+                    Awaited::Itself,
+                    known.others.get(&other).map_or(0, |(at, _)| at.0),
+                );
             }
         }
-        let cleared =
-            self.stalls.0.lock().others.values().map(|(_, other)| other.cleared).fold(backlog.cleared, u64::wrapping_add);
-        Sample { waits, places, oldest_done: calls.oldest_done, disks: self.motions(&view, backlog, strides), cleared }
+        let cleared = self
+            .stalls
+            .0
+            .lock()
+            .others
+            .values()
+            .map(|(_, other)| other.cleared)
+            .fold(backlog.cleared, u64::wrapping_add);
+        Sample {
+            waits,
+            places,
+            oldest_done: calls.oldest_done,
+            disks: self.motions(&view, backlog, strides),
+            cleared,
+        }
     }
 
     fn recovery_awaits(&self, view: &View) -> Option<Awaited> {
-        let next = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs].into_iter().find(|layer| *layer > view.recovered)?;
-        Some(if self.cluster().finished() >= next { Awaited::Others(next) } else { Awaited::Layer(next) })
+        let next = [Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs]
+            .into_iter()
+            .find(|layer| *layer > view.recovered)?;
+        Some(if self.cluster().finished() >= next {
+            Awaited::Others(next)
+        } else {
+            Awaited::Layer(next)
+        })
     }
 }

@@ -67,23 +67,46 @@ pub struct Upkeep {
 
 /// The settings of a shared disk with a block cache of this size.
 pub fn cache_of(cache_bytes: usize) -> sld::Options {
-    sld::Options { cache_bytes, dirty_bytes: (cache_bytes / 4).max(16 << 20), ..sld::Options::default() }
+    sld::Options {
+        cache_bytes,
+        dirty_bytes: (cache_bytes / 4).max(16 << 20),
+        ..sld::Options::default()
+    }
 }
 
-/// The settings of the mirror layer beside a block cache of this size. Each disk's tags take an eighth as much.
+/// The settings of the mirror layer beside a block cache of this size. Each disk's tags take an
+/// eighth as much.
 pub fn tags_beside(cache_bytes: usize) -> MirrorOptions {
-    MirrorOptions { tag_blocks_max: (cache_bytes / 8 / cluster::BLOCK_SIZE).max(4096), ..MirrorOptions::default() }
+    MirrorOptions {
+        tag_blocks_max: (cache_bytes / 8 / cluster::BLOCK_SIZE).max(4096),
+        ..MirrorOptions::default()
+    }
 }
 
 impl Node {
     /// Composes and starts the layers. Must be called within a tokio runtime.
     pub async fn start(parts: Parts) -> Outcome<Arc<Node>> {
-        let Parts { cluster, deciders, devices, host, mirror_options, sld_options, between, inherited: (locks, open) } = parts;
-        // This configuration may be old. The ids of this node's disks are certain only when it is a member in its new
-        // incarnation.
+        let Parts {
+            cluster,
+            deciders,
+            devices,
+            host,
+            mirror_options,
+            sld_options,
+            between,
+            inherited: (locks, open),
+        } = parts;
+        // This configuration may be old. The ids of this node's disks are certain only when it is a
+        // member in its new incarnation.
         let config = cluster.view().borrow().config.clone();
-        let own = devices.iter().map(|device| (device.uuid, disk_id(&config, cluster.local(), &device.uuid))).collect();
-        let paths = devices.iter().map(|device| (device.uuid, device.name.clone())).collect();
+        let own = devices
+            .iter()
+            .map(|device| (device.uuid, disk_id(&config, cluster.local(), &device.uuid)))
+            .collect();
+        let paths = devices
+            .iter()
+            .map(|device| (device.uuid, device.name.clone()))
+            .collect();
         let (mut known, mut new) = (Vec::new(), Vec::new());
         for device in devices {
             match disk_id(&config, cluster.local(), &device.uuid) {
@@ -91,8 +114,13 @@ impl Node {
                 None => new.push(device),
             }
         }
-        let mirror = Mirror::start_open(cluster.clone(), known, mirror_options).context(|| "cannot start".into())?;
-        let sld = Sld::start(cluster.clone(), between.mirrors(mirror.mirrors()), sld_options);
+        let mirror = Mirror::start_open(cluster.clone(), known, mirror_options)
+            .context(|| "cannot start".into())?;
+        let sld = Sld::start(
+            cluster.clone(),
+            between.mirrors(mirror.mirrors()),
+            sld_options,
+        );
         sld.keep_open(&open);
         let locks = sld::Locks::resume(cluster.clone(), locks);
         let notices = sld::Notices::start(cluster.clone());
@@ -133,7 +161,8 @@ impl Node {
                 let Some(node) = weak.upgrade() else { return };
                 let name = device.name.clone();
                 match node.add_device(device).await {
-                    // The disk may have joined and failed after the configuration that this daemon started with.
+                    // The disk may have joined and failed after the configuration that this daemon
+                    // started with.
                     Ok(_) => node.take_back(true).await,
                     Err(e) => node.disk_failed(name, e.message),
                 }
@@ -155,13 +184,24 @@ impl Node {
             }))
         }));
         let weak = Arc::downgrade(self);
-        let answer = Arc::new(move |question| weak.upgrade().map(|node| node.answer(question)).unwrap_or_default());
+        let answer = Arc::new(move |question| {
+            weak.upgrade()
+                .map(|node| node.answer(question))
+                .unwrap_or_default()
+        });
         let weak = Arc::downgrade(self);
         let step = Arc::new(move |step| weak.upgrade().map(|node| node.take_step(step)));
         let _ = self.peers.set(Peers::start(&*self.cluster, answer, step));
-        self.sld.keep_across_absences(self.locks.clone(), between.witnesses(Box::new(Witnesses(Arc::downgrade(self)))));
+        self.sld.keep_across_absences(
+            self.locks.clone(),
+            between.witnesses(Box::new(Witnesses(Arc::downgrade(self)))),
+        );
         self.spawn(follow_view(self.cluster.view(), self.events.clone()));
-        self.spawn(self.lost_blocks.clone().watch(self.cluster.clone(), self.mirror.mirrors()));
+        self.spawn(
+            self.lost_blocks
+                .clone()
+                .watch(self.cluster.clone(), self.mirror.mirrors()),
+        );
         self.spawn(stalls::sample(Arc::downgrade(self)));
         self.spawn(stalls::ask_others(Arc::downgrade(self)));
         self.spawn(tell_of_mounts(Arc::downgrade(self)));
@@ -169,7 +209,8 @@ impl Node {
         self.spawn(disks::follow(Arc::downgrade(self), self.cluster.view()));
     }
 
-    /// Starts the upkeep. Call this after [`Node::keep_losses`], because an accepted loss holds some of it back.
+    /// Starts the upkeep. Call this after [`Node::keep_losses`], because an accepted loss holds
+    /// some of it back.
     pub fn keep_up(self: &Arc<Self>, upkeep: Upkeep) {
         if upkeep.scrub_days > 0 {
             self.spawn(scrub::run(self.clone(), upkeep.scrub_days));
@@ -190,7 +231,8 @@ impl Node {
 /// Lets the leader know whether programs may depend on this node.
 async fn tell_of_mounts(node: Weak<Node>) {
     while let Some(node) = node.upgrade() {
-        node.cluster.set_role(Role::Mounts, !node.own_mounts().is_empty());
+        node.cluster
+            .set_role(Role::Mounts, !node.own_mounts().is_empty());
         drop(node);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -1,8 +1,10 @@
-//! Takes and releases this node's tenancies, and ends those of earlier boots and of processes that have exited.
+//! Takes and releases this node's tenancies, and ends those of earlier boots and of processes that
+//! have exited.
 //!
 //! Invariants:
 //! - An order returns only after this node's commits follow its result.
-//! - A tenancy ends only after the node has flushed. No later return can then bring changes into the successor's directory.
+//! - A tenancy ends only after the node has flushed. No later return can then bring changes into
+//!   the successor's directory.
 //!
 //! Excludes: who may have one (`cluster::config`), and the fence (`fs` and `sld`).
 
@@ -12,7 +14,9 @@ use crate::report::answer::Answer;
 use crate::report::events::Kind;
 use crate::report::status::{SCHEMA_VERSION, node_name};
 use crate::report::tenancies::{TenancyList, TenancyOrder, TenancyStatus};
-use cluster::config::{Access, Command, Config, Level, PoolCommand, Standing, Tenancy, TenancyCommand, Term};
+use cluster::config::{
+    Access, Command, Config, Level, PoolCommand, Standing, Tenancy, TenancyCommand, Term,
+};
 use cluster::{FsId, VecSet};
 use fs::{FsError, Ino};
 use std::sync::Arc;
@@ -30,80 +34,164 @@ fn command(fs: FsId, command: TenancyCommand) -> Command {
 
 impl Node {
     /// Carries out an order for the tenancies of a file system.
-    pub async fn order_tenancies(&self, name: &str, order: TenancyOrder, answers: &Answers) -> Outcome<Answer> {
+    pub async fn order_tenancies(
+        &self,
+        name: &str,
+        order: TenancyOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
         if order == TenancyOrder::List {
             // Before this node is a member, it may know an old configuration.
             if !self.was_member.load(Ordering::Relaxed) {
                 self.until_member().await?;
             }
-            return Ok(answer(self.tenancies(find_fs(&self.config(), name)?), Vec::new()));
+            return Ok(answer(
+                self.tenancies(find_fs(&self.config(), name)?),
+                Vec::new(),
+            ));
         }
-        self.unless_out(name, answers, Box::pin(self.change_tenancies(name, order))).await
+        self.unless_out(name, answers, Box::pin(self.change_tenancies(name, order)))
+            .await
     }
 
     /// The tenancies of a file system, as far as this node knows them.
     pub fn tenancies(&self, fs: FsId) -> Vec<TenancyStatus> {
         let config = self.config();
-        config.snapshots_of(fs).tenancies.all().map(|own| self.describe_tenancy(&config, own)).collect()
+        config
+            .snapshots_of(fs)
+            .tenancies
+            .all()
+            .map(|own| self.describe_tenancy(&config, own))
+            .collect()
     }
 
     /// This node's tenancies that have a fence, each with its file system.
     pub fn fenced_tenancies(&self) -> Vec<(String, TenancyStatus)> {
         let (config, mut fenced) = (self.config(), Vec::new());
         for (id, info) in &config.filesystems {
-            let own = self.own_tenancies(&config, *id).filter(|own| own.standing != Standing::Held);
+            let own = self
+                .own_tenancies(&config, *id)
+                .filter(|own| own.standing != Standing::Held);
             fenced.extend(own.map(|own| (info.name.clone(), self.describe_tenancy(&config, own))));
         }
         fenced
     }
 
-    fn own_tenancies<'a>(&self, config: &'a Config, fs: FsId) -> impl Iterator<Item = &'a Tenancy> + use<'a> {
+    fn own_tenancies<'a>(
+        &self,
+        config: &'a Config,
+        fs: FsId,
+    ) -> impl Iterator<Item = &'a Tenancy> + use<'a> {
         let me = self.cluster.local();
-        config.snapshots_of(fs).tenancies.all().filter(move |own| own.node == me)
+        config
+            .snapshots_of(fs)
+            .tenancies
+            .all()
+            .filter(move |own| own.node == me)
     }
 
     fn describe_tenancy(&self, config: &Config, tenancy: &Tenancy) -> TenancyStatus {
-        let Tenancy { node, dir, ref user, access, standing, .. } = *tenancy;
-        let (is_here, is_up) = (node == self.cluster.local(), config.nodes.get(&node).is_some_and(|info| info.up));
-        TenancyStatus { dir, node: node_name(config, node), is_here, is_up, user: user.clone(), access, standing }
+        let Tenancy {
+            node,
+            dir,
+            ref user,
+            access,
+            standing,
+            ..
+        } = *tenancy;
+        let (is_here, is_up) = (
+            node == self.cluster.local(),
+            config.nodes.get(&node).is_some_and(|info| info.up),
+        );
+        TenancyStatus {
+            dir,
+            node: node_name(config, node),
+            is_here,
+            is_up,
+            user: user.clone(),
+            access,
+            standing,
+        }
     }
 
     async fn change_tenancies(&self, name: &str, order: TenancyOrder) -> Outcome<Answer> {
-        let (id, node, mut in_the_way) = (find_fs(&self.config(), name)?, self.cluster.local(), Vec::new());
+        let (id, node, mut in_the_way) = (
+            find_fs(&self.config(), name)?,
+            self.cluster.local(),
+            Vec::new(),
+        );
         let shown = match order {
-            TenancyOrder::Take { dir, user, access, pid } => {
+            TenancyOrder::Take {
+                dir,
+                user,
+                access,
+                pid,
+            } => {
                 if self.config().level < Level::TENANCIES {
                     self.require(Level::TENANCIES).await?;
                 }
-                let new = Tenancy { node, dir, user, access, standing: Standing::Held, term: self.term_of(pid).await? };
+                let new = Tenancy {
+                    node,
+                    dir,
+                    user,
+                    access,
+                    standing: Standing::Held,
+                    term: self.term_of(pid).await?,
+                };
                 in_the_way = self.take_directory(name, &new).await?;
                 Some(dir)
             }
             TenancyOrder::Lift { dir, user } => {
-                self.propose(command(id, TenancyCommand::Lift(node, dir, user))).await?;
+                self.propose(command(id, TenancyCommand::Lift(node, dir, user)))
+                    .await?;
                 self.follow_revision(id).await;
                 Some(dir)
             }
             // No node can have a tenancy yet, and an older one would not know the command.
-            TenancyOrder::Release { .. } | TenancyOrder::Announce { .. } if self.config().level < Level::TENANCIES => None,
+            TenancyOrder::Release { .. } | TenancyOrder::Announce { .. }
+                if self.config().level < Level::TENANCIES =>
+            {
+                None
+            }
             TenancyOrder::Announce { user, pid } => {
                 let term = self.term_of(Some(pid)).await?;
-                let new = Tenancy { node, dir: 0, user, access: Access::Shared, standing: Standing::Held, term };
-                self.take_tenancy(id, NO_PROJECT, &new).await.map(|_| None)?
+                let new = Tenancy {
+                    node,
+                    dir: 0,
+                    user,
+                    access: Access::Shared,
+                    standing: Standing::Held,
+                    term,
+                };
+                self.take_tenancy(id, NO_PROJECT, &new)
+                    .await
+                    .map(|_| None)?
             }
             TenancyOrder::Release { dir, user } => {
-                self.end_tenancies(id, TenancyCommand::Release(node, dir, user)).await?;
+                self.end_tenancies(id, TenancyCommand::Release(node, dir, user))
+                    .await?;
                 None
             }
             TenancyOrder::List => None,
         };
-        Ok(answer(self.tenancies(id).into_iter().filter(|own| Some(own.dir) == shown).collect(), in_the_way))
+        Ok(answer(
+            self.tenancies(id)
+                .into_iter()
+                .filter(|own| Some(own.dir) == shown)
+                .collect(),
+            in_the_way,
+        ))
     }
 
     async fn term_of(&self, pid: Option<u32>) -> Outcome<Term> {
-        let mut term = Term { boot: self.host.boot(), process: None };
+        let mut term = Term {
+            boot: self.host.boot(),
+            process: None,
+        };
         if let Some(pid) = pid {
-            let Some(start) = self.host.start_of(pid).await else { bail!("pulsard sees no process {pid}") };
+            let Some(start) = self.host.start_of(pid).await else {
+                bail!("pulsard sees no process {pid}")
+            };
             term.process = Some((pid, start));
         }
         Ok(term)
@@ -111,19 +199,26 @@ impl Node {
 
     /// Returns the tenancies that are in the way.
     async fn take_directory(&self, name: &str, new: &Tenancy) -> Outcome<Vec<TenancyStatus>> {
-        let ((id, fs), what) = (self.filesystem(name).await?, || "cannot take the directory".to_owned());
+        let ((id, fs), what) = (self.filesystem(name).await?, || {
+            "cannot take the directory".to_owned()
+        });
         let mut project = fs.project_for_tenant(Ino(new.dir)).await.context(what)?;
         loop {
             let in_the_way = self.take_tenancy(id, project, new).await?;
             if !in_the_way.is_empty() {
                 return Ok(in_the_way);
             }
-            // A change of the quotas may have come between the look and the grant. No later one passes the tenancy.
+            // A change of the quotas may have come between the look and the grant. No later one
+            // passes the tenancy.
             let now = fs.project_for_tenant(Ino(new.dir)).await;
             match now {
                 Ok(now) if now == project => return Ok(in_the_way),
                 Ok(_) | Err(FsError::Invalid(_)) => {
-                    self.end_tenancies(id, TenancyCommand::Release(new.node, Some(new.dir), new.user.clone())).await?;
+                    self.end_tenancies(
+                        id,
+                        TenancyCommand::Release(new.node, Some(new.dir), new.user.clone()),
+                    )
+                    .await?;
                 }
                 Err(_) => {}
             }
@@ -132,25 +227,45 @@ impl Node {
     }
 
     /// Returns the tenancies that are in the way.
-    async fn take_tenancy(&self, id: FsId, project: u32, new: &Tenancy) -> Outcome<Vec<TenancyStatus>> {
+    async fn take_tenancy(
+        &self,
+        id: FsId,
+        project: u32,
+        new: &Tenancy,
+    ) -> Outcome<Vec<TenancyStatus>> {
         let is_granted = |own: &Tenancy| {
-            own.has_tenant_of(new) && (own.access, own.term) == (new.access, new.term) && own.standing != Standing::Lost
+            own.has_tenant_of(new)
+                && (own.access, own.term) == (new.access, new.term)
+                && own.standing != Standing::Lost
         };
         loop {
             let config = self.config();
-            if config.snapshots_of(id).tenancies.of(project).iter().any(is_granted) {
+            if config
+                .snapshots_of(id)
+                .tenancies
+                .of(project)
+                .iter()
+                .any(is_granted)
+            {
                 self.follow_revision(id).await;
                 return Ok(Vec::new());
             }
             let others = config.in_the_way(id, project, new);
             if !others.is_empty() {
-                return Ok(others.into_iter().map(|other| self.describe_tenancy(&config, other)).collect());
+                return Ok(others
+                    .into_iter()
+                    .map(|other| self.describe_tenancy(&config, other))
+                    .collect());
             }
-            let (take, mut after) = (command(id, TenancyCommand::Take(project, new.clone())), (*config).clone());
+            let (take, mut after) = (
+                command(id, TenancyCommand::Take(project, new.clone())),
+                (*config).clone(),
+            );
             after.apply(&take);
             if !self.has_space_for(&after).await && self.has_space_for(&config).await {
                 bail!(
-                    "the disks have no room for a further tenancy in their copy of the configuration; use disks of 4 GiB or more"
+                    "the disks have no room for a further tenancy in their copy of the \
+                     configuration; use disks of 4 GiB or more"
                 );
             }
             self.propose(take).await?;
@@ -192,10 +307,20 @@ impl Node {
                 let mut terms = VecSet::new();
                 for own in self.own_tenancies(&view.config, *id) {
                     terms.insert(own.term);
-                    let (key, is_current) = ((*id, own.dir, own.user.clone()), own.term.boot == self.host.boot());
-                    if own.standing == Standing::Lost && is_current && lost.insert(key.clone()) && !told.contains(&key) {
+                    let (key, is_current) = (
+                        (*id, own.dir, own.user.clone()),
+                        own.term.boot == self.host.boot(),
+                    );
+                    if own.standing == Standing::Lost
+                        && is_current
+                        && lost.insert(key.clone())
+                        && !told.contains(&key)
+                    {
                         let (user, fs) = (&own.user, &info.name);
-                        let text = format!("another node has taken the directory of {user:?} in {fs}; changes there fail here");
+                        let text = format!(
+                            "another node has taken the directory of {user:?} in {fs}; changes \
+                             there fail here"
+                        );
                         self.events.add(Kind::Lost, true, text);
                     }
                 }
@@ -203,7 +328,9 @@ impl Node {
                     has_process |= term.process.is_some();
                     if self.is_over(term).await {
                         // The cluster refuses this only if the file system is gone.
-                        let _ = self.end_tenancies(*id, TenancyCommand::Expire(view.me, term)).await;
+                        let _ = self
+                            .end_tenancies(*id, TenancyCommand::Expire(view.me, term))
+                            .await;
                     }
                 }
             }
@@ -218,6 +345,13 @@ impl Node {
 }
 
 fn answer(tenancies: Vec<TenancyStatus>, in_the_way: Vec<TenancyStatus>) -> Answer {
-    let is_fenced = tenancies.iter().any(|own| own.is_here && own.standing != Standing::Held);
-    Answer::Tenancies(TenancyList { schema_version: SCHEMA_VERSION, tenancies, in_the_way, is_fenced })
+    let is_fenced = tenancies
+        .iter()
+        .any(|own| own.is_here && own.standing != Standing::Held);
+    Answer::Tenancies(TenancyList {
+        schema_version: SCHEMA_VERSION,
+        tenancies,
+        in_the_way,
+        is_fenced,
+    })
 }

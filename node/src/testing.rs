@@ -10,7 +10,12 @@ use std::sync::Arc;
 
 /// Three nodes, each with a disk; one file system with two copies in three mirrors.
 pub fn three() -> Config {
-    let mut config = Config { cluster: [1; 16], name: "test".into(), epoch: Epoch(7), ..Config::default() };
+    let mut config = Config {
+        cluster: [1; 16],
+        name: "test".into(),
+        epoch: Epoch(7),
+        ..Config::default()
+    };
     for i in 1..=3 {
         config.nodes.insert(
             NodeId(i),
@@ -25,26 +30,63 @@ pub fn three() -> Config {
                 ..NodeInfo::default()
             },
         );
-        config.disks.insert(DiskId(i), DiskInfo { node: NodeId(i), uuid: [i as u8; 16], blocks: 1 << 20, ..DiskInfo::default() });
-        let member = |d| Member { disk: DiskId(d), base: 0, state: MemberState::InSync };
-        config
-            .mirrors
-            .insert(MirrorId(i), MirrorInfo { fs: FsId(1), blocks: 1 << 18, members: vec![member(i), member(i % 3 + 1)] });
+        config.disks.insert(
+            DiskId(i),
+            DiskInfo {
+                node: NodeId(i),
+                uuid: [i as u8; 16],
+                blocks: 1 << 20,
+                ..DiskInfo::default()
+            },
+        );
+        let member = |d| Member {
+            disk: DiskId(d),
+            base: 0,
+            state: MemberState::InSync,
+        };
+        config.mirrors.insert(
+            MirrorId(i),
+            MirrorInfo {
+                fs: FsId(1),
+                blocks: 1 << 18,
+                members: vec![member(i), member(i % 3 + 1)],
+            },
+        );
     }
     let mirrors = config.mirrors.keys().copied().collect();
-    config.filesystems.insert(FsId(1), FsInfo { name: "data".into(), uuid: [9; 16], copies: 2, mirrors, formatted: true });
+    config.filesystems.insert(
+        FsId(1),
+        FsInfo {
+            name: "data".into(),
+            uuid: [9; 16],
+            copies: 2,
+            mirrors,
+            formatted: true,
+        },
+    );
     config
 }
 
 /// The view of the first node, after all layers have recovered.
 pub fn view(config: Config) -> View {
-    View { me: NodeId(1), config: Arc::new(config), recovered: Layer::Fs, member: true }
+    View {
+        me: NodeId(1),
+        config: Arc::new(config),
+        recovered: Layer::Fs,
+        member: true,
+    }
 }
 
 /// The facts of a healthy node among three voters.
 pub fn facts() -> Facts {
     let all = (1..=3).map(NodeId).collect();
-    Facts { lease_valid: true, leader: Some(NodeId(2)), quorums: vec![all], unhealable: Some(Vec::new()), ..Facts::default() }
+    Facts {
+        lease_valid: true,
+        leader: Some(NodeId(2)),
+        quorums: vec![all],
+        unhealable: Some(Vec::new()),
+        ..Facts::default()
+    }
 }
 
 /// The decoder of the messages between daemons, for [`cluster::testing::fuzz`].
@@ -54,9 +96,15 @@ pub fn peers_decoder() -> Decoder {
     }
     let decode = |bytes: &[u8]| {
         if let Wire::Facts { facts, .. } = serde_json::from_slice(bytes).ok()? {
-            [open::<NodeFacts>, open::<GcReply>, open::<LocksReply>, open::<LossesReply>, open::<GrantsReply>]
-                .iter()
-                .for_each(|open| open(&facts));
+            [
+                open::<NodeFacts>,
+                open::<GcReply>,
+                open::<LocksReply>,
+                open::<LossesReply>,
+                open::<GrantsReply>,
+            ]
+            .iter()
+            .for_each(|open| open(&facts));
         }
         Some(())
     };
@@ -69,5 +117,9 @@ pub fn peers_decoder() -> Decoder {
         ones::<GrantsReply>().seal(),
     ];
     let samples = questions.chain(replies.map(|facts| Wire::Facts { id: 1, facts }));
-    Decoder::new("peers", decode, samples.flat_map(|wire| serde_json::to_vec(&wire)))
+    Decoder::new(
+        "peers",
+        decode,
+        samples.flat_map(|wire| serde_json::to_vec(&wire)),
+    )
 }

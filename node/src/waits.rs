@@ -21,16 +21,23 @@ pub(crate) enum Wait {
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Wait::Majority => f.write_str("waiting until this node reaches the majority; see 'pulsar status'"),
+            Wait::Majority => {
+                f.write_str("waiting until this node reaches the majority; see 'pulsar status'")
+            }
             Wait::Absent { node, left } => {
-                write!(f, "waiting up to {} s for node {node}, which may return with unwritten changes", left.as_secs() + 1)
+                write!(
+                    f,
+                    "waiting up to {} s for node {node}, which may return with unwritten changes",
+                    left.as_secs() + 1
+                )
             }
         }
     }
 }
 
 impl Node {
-    /// A node that is cut off is still a member in its own view. Only its lease shows the difference.
+    /// A node that is cut off is still a member in its own view. Only its lease shows the
+    /// difference.
     pub(crate) fn is_in_majority(&self) -> bool {
         self.cluster.view().borrow().member && self.cluster.lease_valid()
     }
@@ -39,7 +46,10 @@ impl Node {
         if !self.is_in_majority() {
             return Some(Wait::Majority);
         }
-        self.sld.awaited().map(|(node, left)| Wait::Absent { node: node_name(&self.config(), node), left })
+        self.sld.awaited().map(|(node, left)| Wait::Absent {
+            node: node_name(&self.config(), node),
+            left,
+        })
     }
 
     /// Runs a command, and sends one note about the first wait that concerns it.
@@ -53,7 +63,11 @@ impl Node {
             loop {
                 tokio::time::sleep(LOOK).await;
                 if let Some(wait) = self.wait().filter(concerns) {
-                    let _ = answers.send(Answer::Note { text: wait.to_string() }).await;
+                    let _ = answers
+                        .send(Answer::Note {
+                            text: wait.to_string(),
+                        })
+                        .await;
                     return std::future::pending().await;
                 }
             }

@@ -1,4 +1,5 @@
-//! Asks the other nodes what they have used while this one was absent, or while its daemon was dead.
+//! Asks the other nodes what they have used while this one was absent, or while its daemon was
+//! dead.
 //!
 //! Excludes: what the node keeps after their answers (`sld`).
 
@@ -14,16 +15,23 @@ use std::time::Duration;
 /// The pause before a node asks again.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The other nodes that have been members after an epoch. `None` if one of them is down. A node that was declared dead in the next
-/// epoch has done nothing.
+/// The other nodes that have been members after an epoch. `None` if one of them is down. A node
+/// that was declared dead in the next epoch has done nothing.
 fn witnesses(config: &Config, me: NodeId, epoch: Epoch) -> Option<Vec<NodeId>> {
-    let all = config.nodes.iter().filter(|(id, node)| **id != me && (node.up || node.changed > epoch.next()));
+    let all = config
+        .nodes
+        .iter()
+        .filter(|(id, node)| **id != me && (node.up || node.changed > epoch.next()));
     all.map(|(id, node)| node.up.then_some(*id)).collect()
 }
 
 impl Node {
     /// Asks until all witnesses have answered, or one is down.
-    async fn ask_witnesses<R: Reply<About: Clone>>(&self, epoch: Epoch, about: R::About) -> Option<Vec<R>> {
+    async fn ask_witnesses<R: Reply<About: Clone>>(
+        &self,
+        epoch: Epoch,
+        about: R::About,
+    ) -> Option<Vec<R>> {
         let mut answers: VecMap<NodeId, R> = VecMap::new();
         for round in 0.. {
             let mut missing = witnesses(&self.config(), self.cluster.local(), epoch)?;
@@ -41,12 +49,19 @@ impl Node {
 
     async fn ask_grants(&self, epoch: Epoch) -> Option<Vec<Grant>> {
         let answers = self.ask_witnesses::<GrantsReply>(epoch, epoch).await?;
-        answers.into_iter().map(|answer| answer.grants).collect::<Option<Vec<_>>>().map(|all| all.concat())
+        answers
+            .into_iter()
+            .map(|answer| answer.grants)
+            .collect::<Option<Vec<_>>>()
+            .map(|all| all.concat())
     }
 
-    /// The locks that other nodes have got after an epoch. `None` if a node cannot tell, or takes long.
+    /// The locks that other nodes have got after an epoch. `None` if a node cannot tell, or takes
+    /// long.
     pub async fn grants_after(&self, epoch: Epoch) -> Option<Vec<Grant>> {
-        tokio::time::timeout(NEWS_TIME_MAX, self.ask_grants(epoch)).await.ok()?
+        tokio::time::timeout(NEWS_TIME_MAX, self.ask_grants(epoch))
+            .await
+            .ok()?
     }
 }
 
@@ -61,30 +76,49 @@ impl sld::Witnesses for Witnesses {
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {
         Box::pin(async move {
             let (node, epoch) = (self.0.upgrade()?, question.epoch);
-            // An older daemon would leave the question unanswered, and the programs would wait for nothing.
-            let versions = node.ask_witnesses::<GrantsReply>(epoch, Epoch(u64::MAX)).await?;
+            // An older daemon would leave the question unanswered, and the programs would wait for
+            // nothing.
+            let versions = node
+                .ask_witnesses::<GrantsReply>(epoch, Epoch(u64::MAX))
+                .await?;
             if !versions.iter().all(|reply| reply.knows_uses) {
                 return None;
             }
-            node.ask_witnesses::<UsedReply>(epoch, question).await?.into_iter().map(|reply| reply.used).collect()
+            node.ask_witnesses::<UsedReply>(epoch, question)
+                .await?
+                .into_iter()
+                .map(|reply| reply.used)
+                .collect()
         })
     }
 
     fn returned(&self, report: Return) {
         if let Some(node) = self.0.upgrade().filter(|_| report != Return::default()) {
-            node.events().add(Kind::LetIn, report.dropped + report.lost_locks > 0, describe(&report));
+            node.events().add(
+                Kind::LetIn,
+                report.dropped + report.lost_locks > 0,
+                describe(&report),
+            );
         }
     }
 }
 
 fn describe(report: &Return) -> String {
-    let part = |changed, locked| format!("the unwritten changes of {changed} file(s) and the locks on {locked} file(s)");
-    let kept = format!("this node has kept {}", part(report.kept, report.kept_locks));
+    let part = |changed, locked| {
+        format!("the unwritten changes of {changed} file(s) and the locks on {locked} file(s)")
+    };
+    let kept = format!(
+        "this node has kept {}",
+        part(report.kept, report.kept_locks)
+    );
     if report.why.is_empty() {
         return kept;
     }
     let why = Vec::from_iter(report.why.iter().map(ToString::to_string)).join("; ");
-    format!("{kept}. It has lost {}: {why}", part(report.dropped, report.lost_locks))
+    format!(
+        "{kept}. It has lost {}: {why}",
+        part(report.dropped, report.lost_locks)
+    )
 }
 
 #[cfg(test)]
@@ -97,10 +131,18 @@ mod tests {
         let mut config = cluster::testing::test_config(5, 2, 1000);
         let (last, [me, with_me, later]) = (config.epoch, [1, 2, 3].map(NodeId));
         let down = |config: &mut Config, nodes: &[NodeId]| {
-            config.apply(&Command::NodesDown { nodes: nodes.iter().map(|node| (*node, config.life_of(*node).1)).collect() });
+            config.apply(&Command::NodesDown {
+                nodes: nodes
+                    .iter()
+                    .map(|node| (*node, config.life_of(*node).1))
+                    .collect(),
+            });
         };
         down(&mut config, &[me, with_me]);
-        assert_eq!(witnesses(&config, me, last), Some([3, 4, 5].map(NodeId).into()));
+        assert_eq!(
+            witnesses(&config, me, last),
+            Some([3, 4, 5].map(NodeId).into())
+        );
         down(&mut config, &[later]);
         assert_eq!(witnesses(&config, me, last), None);
     }

@@ -1,7 +1,8 @@
-//! The commands `pulsar ha`, `pulsar kv`, `pulsar troupe`, `pulsar apply` and `pulsar node standby`.
+//! The commands `pulsar ha`, `pulsar kv`, `pulsar troupe`, `pulsar apply` and
+//! `pulsar node standby`.
 //!
-//! This file passes each order on to the `command` of its product. A command changes the catalog under its lock, and then watches
-//! the records until the owners have acted.
+//! This file passes each order on to the `command` of its product. A command changes the catalog
+//! under its lock, and then watches the records until the owners have acted.
 
 use crate::groups::catalog::{Catalog, Service};
 use crate::groups::world::World;
@@ -60,7 +61,8 @@ pub enum Order {
         /// Take them back.
         cancel: bool,
     },
-    /// The same order. An older daemon refuses this variant, but would ignore the options of [`crate::spec::Care`].
+    /// The same order. An older daemon refuses this variant, but would ignore the options of
+    /// [`crate::spec::Care`].
     WithCare(Box<Order>),
     /// Print all services as such a file.
     Print,
@@ -121,25 +123,49 @@ impl Order {
     pub fn for_any_daemon(self) -> Order {
         let has_care = match &self {
             Order::Add(_, spec) => spec.care.first_key().is_some(),
-            Order::Apply { entries, .. } => entries.iter().any(|entry| entry.spec.care.first_key().is_some()),
+            Order::Apply { entries, .. } => entries
+                .iter()
+                .any(|entry| entry.spec.care.first_key().is_some()),
             _ => false,
         };
-        if has_care { Order::WithCare(self.into()) } else { self }
+        if has_care {
+            Order::WithCare(self.into())
+        } else {
+            self
+        }
     }
 }
 
 pub(crate) fn find<'a>(catalog: &'a Catalog, name: &Name) -> Outcome<&'a Service> {
-    catalog.get(name).map_or_else(|| find_as(catalog, name, Kind::Service), Ok)
+    catalog
+        .get(name)
+        .map_or_else(|| find_as(catalog, name, Kind::Service), Ok)
 }
 
 pub(crate) fn find_as<'a>(catalog: &'a Catalog, name: &Name, kind: Kind) -> Outcome<&'a Service> {
-    let names = Vec::from_iter(catalog.wholes().filter(|other| other.spec.kind() == kind).map(|other| other.name.as_str()));
-    Err(Failure::new(match catalog.get(name).map(|service| (service, service.spec.kind())) {
-        Some((service, own)) if own == kind => return Ok(service),
-        Some((_, own)) => format!("{name} is a {own}; see '{} --help'", own.command()),
-        None if names.is_empty() => format!("there is no {kind} {name}; '{} add' makes one", kind.command()),
-        None => format!("there is no {kind} {name}; the {kind}s are: {}", names.join(", ")),
-    }))
+    let names = Vec::from_iter(
+        catalog
+            .wholes()
+            .filter(|other| other.spec.kind() == kind)
+            .map(|other| other.name.as_str()),
+    );
+    Err(Failure::new(
+        match catalog
+            .get(name)
+            .map(|service| (service, service.spec.kind()))
+        {
+            Some((service, own)) if own == kind => return Ok(service),
+            Some((_, own)) => format!("{name} is a {own}; see '{} --help'", own.command()),
+            None if names.is_empty() => format!(
+                "there is no {kind} {name}; '{} add' makes one",
+                kind.command()
+            ),
+            None => format!(
+                "there is no {kind} {name}; the {kind}s are: {}",
+                names.join(", ")
+            ),
+        },
+    ))
 }
 
 pub(crate) async fn note(answers: &Answers, text: impl Into<String>) {
@@ -164,47 +190,90 @@ impl Services {
         | Order::Maintain { name, .. }
         | Order::Logs { name, .. } = &order
         {
-            find_as(&self.look().await?.catalog, name, if name.index() > 0 { Kind::Troupe } else { Kind::Service })?;
+            find_as(
+                &self.look().await?.catalog,
+                name,
+                if name.index() > 0 {
+                    Kind::Troupe
+                } else {
+                    Kind::Service
+                },
+            )?;
         }
         let text = match order {
             Order::Add(name, spec) => self.add(name, *spec, answers).await?,
-            Order::Apply { file, entries, dry_run, prune, deletes } => {
-                self.apply(file, entries, dry_run, prune.then_some(deletes), answers).await?
+            Order::Apply {
+                file,
+                entries,
+                dry_run,
+                prune,
+                deletes,
+            } => {
+                self.apply(file, entries, dry_run, prune.then_some(deletes), answers)
+                    .await?
             }
             Order::Print => self.look().await?.catalog.print(),
             Order::TryConsent(users) => self.ends_with_consent(users).join("\n"),
             Order::WithCare(order) => return self.carry_out_boxed(*order, answers).await,
-            Order::Set { name, pairs, dry_run } => Box::pin(self.set(name, &pairs, dry_run, answers)).await?,
+            Order::Set {
+                name,
+                pairs,
+                dry_run,
+            } => Box::pin(self.set(name, &pairs, dry_run, answers)).await?,
             Order::Reload(name) => Box::pin(self.reload(name, answers)).await?,
-            Order::Maintain { name, cancel } => Box::pin(self.maintain(name, cancel, answers)).await?,
+            Order::Maintain { name, cancel } => {
+                Box::pin(self.maintain(name, cancel, answers)).await?
+            }
             Order::Move(name, to) => self.move_to(name, to, answers).await?,
             Order::Stop(name) => self.stop(name, answers).await?,
             Order::Start(name) => self.start(name, Start::IfDown, answers).await?,
             Order::Restart(name) => self.start(name, Start::Again, answers).await?,
             Order::StartAnew(name) => {
-                format!("{name} has started anew\n{}", self.start(name.clone(), Start::Anew, answers).await?)
+                format!(
+                    "{name} has started anew\n{}",
+                    self.start(name.clone(), Start::Anew, answers).await?
+                )
             }
             Order::Remove(name) => self.remove(Kind::Service, name, answers).await?,
             Order::Delete(kind, name) => self.remove(kind, name, answers).await?,
             Order::Call(name, call) => self.call(&name, &call, answers).await?,
-            Order::RestartTroupe { name, command, accept_loss } => {
-                Box::pin(self.restart_troupe(name, command, accept_loss, answers)).await?
-            }
+            Order::RestartTroupe {
+                name,
+                command,
+                accept_loss,
+            } => Box::pin(self.restart_troupe(name, command, accept_loss, answers)).await?,
             Order::Export(name) => Box::pin(self.export(&name, answers)).await?,
             Order::Status(name) => {
                 let world = self.look().await?;
                 let chosen = name.map_or(Ok(Vec::from_iter(world.catalog.wholes())), |name| {
                     find(&world.catalog, &name).map(|one| vec![one])
                 })?;
-                return Ok(Answer::Services { items: chosen.into_iter().map(|service| world.summary(service)).collect() });
+                return Ok(Answer::Services {
+                    items: chosen
+                        .into_iter()
+                        .map(|service| world.summary(service))
+                        .collect(),
+                });
             }
-            Order::Logs { name, node, lines, follow } => self.logs(&name, node.as_deref(), lines, follow, answers).await?,
+            Order::Logs {
+                name,
+                node,
+                lines,
+                follow,
+            } => {
+                self.logs(&name, node.as_deref(), lines, follow, answers)
+                    .await?
+            }
             Order::Standby { node, cancel } => self.standby(&node, cancel, answers).await?,
         };
         Ok(Answer::done(text))
     }
 
-    fn carry_out_boxed<'a>(self: &'a Arc<Self>, order: Order, answers: &'a Answers) -> cluster::BoxFuture<'a, Outcome<Answer>> {
+    fn carry_out_boxed<'a>(
+        self: &'a Arc<Self>,
+        order: Order,
+        answers: &'a Answers,
+    ) -> cluster::BoxFuture<'a, Outcome<Answer>> {
         Box::pin(self.carry_out(order, answers))
     }
 
@@ -215,12 +284,18 @@ impl Services {
     pub async fn require_unused(&self, fs: &str, is_rename: bool) -> Outcome<()> {
         let config = self.node.config();
         // A state that no node can read any more must not stay for ever.
-        let own = config.fs_named(fs).filter(|(id, _)| is_rename || store::require_copies(&config, *id).is_ok());
-        let Some((id, _)) = own.filter(|_| is_reserved(fs)) else { return Ok(()) };
-        let needs = |service: &Service| fs == FS_NAME || service.has_data() && service.journals == Some(id);
+        let own = config
+            .fs_named(fs)
+            .filter(|(id, _)| is_rename || store::require_copies(&config, *id).is_ok());
+        let Some((id, _)) = own.filter(|_| is_reserved(fs)) else {
+            return Ok(());
+        };
+        let needs =
+            |service: &Service| fs == FS_NAME || service.has_data() && service.journals == Some(id);
         match self.refresh().await {
             Ok(world) if world.catalog.services.iter().any(needs) => Err(Failure::new(format!(
-                "{fs} holds the state of services, stores or troupes; remove them first, as with 'pulsar ha remove NAME'"
+                "{fs} holds the state of services, stores or troupes; remove them first, as with \
+                 'pulsar ha remove NAME'"
             ))),
             // No command could give the name back.
             Err(error) if is_rename => Err(error),
@@ -239,7 +314,11 @@ impl Services {
         let is_alone = async {
             let mut since = cluster.now();
             while cluster.now().since(since) < limit {
-                since = if cluster.lease_valid() { cluster.now() } else { since };
+                since = if cluster.lease_valid() {
+                    cluster.now()
+                } else {
+                    since
+                };
                 tokio::time::sleep(self.timing.heartbeat).await;
             }
         };
@@ -249,6 +328,8 @@ impl Services {
             () = is_alone => "it has no majority",
             () = tokio::time::sleep(READ_TIME_MAX) => "their file system is out of reach",
         };
-        Err(Failure::new(format!("this node cannot read the state of the services, because {why}; see 'pulsar status'")))
+        Err(Failure::new(format!(
+            "this node cannot read the state of the services, because {why}; see 'pulsar status'"
+        )))
     }
 }

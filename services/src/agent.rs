@@ -1,9 +1,10 @@
-//! A node's part in the services: it publishes what its machine offers, follows the state, and takes the resource groups that
-//! fall to it.
+//! A node's part in the services: it publishes what its machine offers, follows the state, and
+//! takes the resource groups that fall to it.
 //!
 //! Invariants:
 //! - A node that allows no user, and has inherited neither a group nor a guard, runs no task here.
-//! - When the node loses its locks, its supervisors and their programs are killed before any call of theirs can continue.
+//! - When the node loses its locks, its supervisors and their programs are killed before any call
+//!   of theirs can continue.
 //! - No lock is taken or released while the daemon hands its locks to the next one.
 //!
 //! Excludes: one group's term (`resource_group`), and the commands (`admin`).
@@ -112,7 +113,8 @@ pub struct Services {
     pub(crate) world: watch::Sender<Option<Arc<World>>>,
     pub(crate) groups: watch::Sender<BTreeMap<Name, Stage>>,
     pub(crate) plans: watch::Sender<Plans>,
-    /// A restart of the daemon holds this exclusively. Tasks share it while they take or release a lock.
+    /// A restart of the daemon holds this exclusively. Tasks share it while they take or release a
+    /// lock.
     pub(crate) restart_lock: Arc<RwLock<()>>,
     /// Held by the command that changes the catalog.
     pub(crate) editing: Arc<tokio::sync::Mutex<()>>,
@@ -140,7 +142,9 @@ pub struct Restarting {
 
 impl Drop for Restarting {
     fn drop(&mut self) {
-        self.services.plans.send_modify(|plans| plans.restarts = false);
+        self.services
+            .plans
+            .send_modify(|plans| plans.restarts = false);
     }
 }
 
@@ -180,7 +184,9 @@ impl Services {
     fn listen(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
         self.node.locks().0.on_lost(Box::new(move |objects| {
-            let Some(this) = weak.upgrade() else { return false };
+            let Some(this) = weak.upgrade() else {
+                return false;
+            };
             if objects.contains(&lock::GROUPS) {
                 this.strike_all();
             }
@@ -204,9 +210,12 @@ impl Services {
             Box::pin(async move {
                 let this = this?;
                 match serde_json::from_value(question).ok()? {
-                    Question::Log(name, part) => serde_json::to_value(this.machine.log(&name, part).await).ok(),
+                    Question::Log(name, part) => {
+                        serde_json::to_value(this.machine.log(&name, part).await).ok()
+                    }
                     Question::Survey(specs) if this.machine.means().allows(ROOT) => {
-                        serde_json::to_value(this.machine.survey(specs, Default::default()).await).ok()
+                        serde_json::to_value(this.machine.survey(specs, Default::default()).await)
+                            .ok()
                     }
                     Question::Unfenceable(units) if this.machine.means().allows(ROOT) => {
                         serde_json::to_value(this.machine.unfenceable(units).await).ok()
@@ -216,16 +225,27 @@ impl Services {
                     }
                     Question::Outsider(name) => {
                         let world = this.world.borrow().clone()?;
-                        let service = world.catalog.get(&name).filter(|own| this.groups.borrow().contains_key(&own.group))?;
+                        let service = world
+                            .catalog
+                            .get(&name)
+                            .filter(|own| this.groups.borrow().contains_key(&own.group))?;
                         let dirs = world.dirs_on(&this.machine.means(), service);
-                        this.machine.outsider(service.spec.unit.clone(), dirs).await.map(Into::into)
+                        this.machine
+                            .outsider(service.spec.unit.clone(), dirs)
+                            .await
+                            .map(Into::into)
                     }
-                    Question::Rehearse(drafts) => serde_json::to_value(this.rehearse_drafts(&drafts).await).ok(),
+                    Question::Rehearse(drafts) => {
+                        serde_json::to_value(this.rehearse_drafts(&drafts).await).ok()
+                    }
                     Question::RehearseAgain(names) if this.has_agent.load(Ordering::Relaxed) => {
                         this.rehearse_again(&names).await;
                         Some(true.into())
                     }
-                    Question::Survey(_) | Question::Unfenceable(_) | Question::Probe(_) | Question::RehearseAgain(_) => None,
+                    Question::Survey(_)
+                    | Question::Unfenceable(_)
+                    | Question::Probe(_)
+                    | Question::RehearseAgain(_) => None,
                 }
             })
         }));
@@ -236,13 +256,21 @@ impl Services {
         groups.iter().for_each(|group| self.machine.strike(group));
     }
 
-    /// Continues the resource groups whose locks this daemon has inherited, and kills the programs of all others. Serve no mount
-    /// before this has returned. `has_locks`: see [`crate::has_resource_groups`].
+    /// Continues the resource groups whose locks this daemon has inherited, and kills the programs
+    /// of all others. Serve no mount before this has returned. `has_locks`: see
+    /// [`crate::has_resource_groups`].
     pub async fn resume(self: &Arc<Self>, has_locks: bool) {
         let left = self.machine.leftovers();
-        self.groups.send_modify(|groups| groups.extend(left.iter().map(|group| (group.clone(), Stage::Passing))));
+        self.groups.send_modify(|groups| {
+            groups.extend(left.iter().map(|group| (group.clone(), Stage::Passing)))
+        });
         if has_locks {
-            let _ = self.node.cluster().view().wait_for(|view| is_recovered(view)).await;
+            let _ = self
+                .node
+                .cluster()
+                .view()
+                .wait_for(|view| is_recovered(view))
+                .await;
         }
         let life = lock::life(&self.node);
         for group in &left {
@@ -251,9 +279,13 @@ impl Services {
                 Some(_) => self.set_stage(group, Stage::Held),
                 None => self.machine.strike(group),
             }
-            self.node.spawn(self.clone().continue_group(group.clone(), life));
+            self.node
+                .spawn(self.clone().continue_group(group.clone(), life));
         }
-        for lock in Lock::all(&self.node).into_iter().filter(|lock| left.iter().all(|group| Lock::of(group) != *lock)) {
+        for lock in Lock::all(&self.node)
+            .into_iter()
+            .filter(|lock| left.iter().all(|group| Lock::of(group) != *lock))
+        {
             lock.release(&self.node).await;
         }
         self.plans.send_modify(|plans| plans.has_resumed = true);
@@ -262,16 +294,30 @@ impl Services {
 
     /// Acts on a change of [`crate::Means::allowed`].
     pub fn follow_consent(self: &Arc<Self>) {
-        let is_needed = !self.machine.means().allowed.is_empty() || !self.groups.borrow().is_empty() || self.machine.has_guards();
-        if is_needed && self.plans.borrow().has_resumed && !self.has_agent.swap(true, Ordering::Relaxed) {
+        let is_needed = !self.machine.means().allowed.is_empty()
+            || !self.groups.borrow().is_empty()
+            || self.machine.has_guards();
+        if is_needed
+            && self.plans.borrow().has_resumed
+            && !self.has_agent.swap(true, Ordering::Relaxed)
+        {
             self.node.spawn(self.clone().act());
         }
         self.wake.notify_one();
     }
 
     /// Asks a node. `None` if it gives no answer.
-    pub(crate) async fn ask<T: serde::de::DeserializeOwned>(&self, node: cluster::NodeId, question: &Question) -> Option<T> {
-        serde_json::from_value(self.node.ask_services(node, serde_json::to_value(question).ok()?).await?).ok()
+    pub(crate) async fn ask<T: serde::de::DeserializeOwned>(
+        &self,
+        node: cluster::NodeId,
+        question: &Question,
+    ) -> Option<T> {
+        serde_json::from_value(
+            self.node
+                .ask_services(node, serde_json::to_value(question).ok()?)
+                .await?,
+        )
+        .ok()
     }
 
     /// The means of this machine, with the newest survey.
@@ -293,11 +339,17 @@ impl Services {
 
     /// The addresses at which this node should listen.
     pub fn listen_addresses(&self) -> Vec<ListenAddress> {
-        self.listen_addresses.lock().iter().map(|(listen_address, _)| listen_address.clone()).collect()
+        self.listen_addresses
+            .lock()
+            .iter()
+            .map(|(listen_address, _)| listen_address.clone())
+            .collect()
     }
 
     fn open_listeners(self: &Arc<Self>) {
-        let Some(world) = self.world.borrow().clone() else { return };
+        let Some(world) = self.world.borrow().clone() else {
+            return;
+        };
         let listen_addresses = world.catalog.listen_addresses(&self.machine.means());
         let errors = self.machine.listen(&listen_addresses, self);
         *self.listen_addresses.lock() = listen_addresses.into_iter().zip(errors).collect();
@@ -312,25 +364,58 @@ impl Services {
     /// Repeats the survey if the catalog has changed, or if it is older than `age_max`.
     async fn renew_survey(&self, age_max: Duration) {
         let (now, (old, taken)) = (self.node.cluster().now(), self.survey.lock().clone());
-        let Some(world) = self.world.borrow().clone() else { return };
-        let libraries = world.catalog.services.iter().flat_map(|service| world.libraries(service)).map(|(path, _)| path.clone());
+        let Some(world) = self.world.borrow().clone() else {
+            return;
+        };
+        let libraries = world
+            .catalog
+            .services
+            .iter()
+            .flat_map(|service| world.libraries(service))
+            .map(|(path, _)| path.clone());
         // A trial of CRIU and a look at any file need consent.
         let is_trusted = self.machine.means().allows(ROOT);
         let libraries = BTreeSet::from_iter(libraries.filter(|_| is_trusted));
-        let is_complete = old.criu != Some(Trial::Running) && libraries.iter().all(|path| old.libraries.contains_key(path));
+        let is_complete = old.criu != Some(Trial::Running)
+            && libraries
+                .iter()
+                .all(|path| old.libraries.contains_key(path));
         if world.catalog.edition == old.edition && now.since(taken) < age_max && is_complete {
             return;
         }
-        let specs = world.catalog.services.iter().map(|service| service.spec.clone());
-        let specs =
-            specs.map(|spec| if is_trusted { spec } else { Spec { keep: None, hold: false, troupe: None, ..spec } }).collect();
+        let specs = world
+            .catalog
+            .services
+            .iter()
+            .map(|service| service.spec.clone());
+        let specs = specs
+            .map(|spec| {
+                if is_trusted {
+                    spec
+                } else {
+                    Spec {
+                        keep: None,
+                        hold: false,
+                        troupe: None,
+                        ..spec
+                    }
+                }
+            })
+            .collect();
         let found = timeout(SURVEY_TIME_MAX, self.machine.survey(specs, libraries)).await;
         let mut last = self.survey.lock();
-        *last = (Survey { edition: world.catalog.edition, ..found.unwrap_or_else(|_| last.0.clone()) }, now);
+        *last = (
+            Survey {
+                edition: world.catalog.edition,
+                ..found.unwrap_or_else(|_| last.0.clone())
+            },
+            now,
+        );
     }
 
     pub(crate) fn set_stage(&self, group: &Name, stage: Stage) {
-        self.groups.send_if_modified(|groups| groups.insert(group.clone(), stage) != Some(stage));
+        self.groups
+            .send_if_modified(|groups| groups.insert(group.clone(), stage) != Some(stage));
     }
 
     /// Reads the state.
@@ -341,9 +426,21 @@ impl Services {
 
     async fn read(&self) -> Outcome<Arc<World>> {
         let now = self.node.cluster().now();
-        let since = self.unread.lock().get_or_insert_with(|| (now, format!("file system {} does not answer", store::FS_NAME))).0;
+        let since = self
+            .unread
+            .lock()
+            .get_or_insert_with(|| {
+                (
+                    now,
+                    format!("file system {} does not answer", store::FS_NAME),
+                )
+            })
+            .0;
         let world = Box::pin(World::load(&self.node)).await.map(Arc::new);
-        *self.unread.lock() = world.as_ref().err().map(|error| (since, error.message.clone()));
+        *self.unread.lock() = world
+            .as_ref()
+            .err()
+            .map(|error| (since, error.message.clone()));
         self.calls.route(world.clone()?.routes());
         self.world.send_replace(Some(world.clone()?));
         self.save_descriptions(&world.clone()?);
@@ -389,21 +486,38 @@ impl Services {
     fn guard(&self) -> Option<cluster::BoxFuture<'static, ()>> {
         let (means, world) = (self.machine.means(), self.world.borrow());
         // A state from before the file system says nothing about its catalog.
-        let current = world.as_ref().filter(|world| store::exists(&world.config) == store::exists(&self.node.config()));
-        current.map(|world| self.machine.guard(world.guarded(self.node.cluster().local(), &means)))
+        let current = world
+            .as_ref()
+            .filter(|world| store::exists(&world.config) == store::exists(&self.node.config()));
+        current.map(|world| {
+            self.machine
+                .guard(world.guarded(self.node.cluster().local(), &means))
+        })
     }
 
     /// Writes this node's offer if it has changed. Returns whether it has.
     pub(crate) async fn offer(&self) -> Outcome<bool> {
         let mut offered = self.offered.lock().await;
-        let (store, (fs, _)) = (Store::open(&self.node).await?, self.node.filesystem(store::FS_NAME).await?);
+        let (store, (fs, _)) = (
+            Store::open(&self.node).await?,
+            self.node.filesystem(store::FS_NAME).await?,
+        );
         let life = lock::life(&self.node).ok_or_else(|| Failure::new("this node is no member"))?;
-        let offer = Offer { life, means: self.means(), is_closing: self.plans.borrow().closes };
-        if offered.as_ref().is_some_and(|(known, last)| (*known, last) == (fs, &offer)) {
+        let offer = Offer {
+            life,
+            means: self.means(),
+            is_closing: self.plans.borrow().closes,
+        };
+        if offered
+            .as_ref()
+            .is_some_and(|(known, last)| (*known, last) == (fs, &offer))
+        {
             return Ok(false);
         }
         *offered = None;
-        store.put(&Offer::key(self.node.cluster().local()), &offer, &|| true).await?;
+        store
+            .put(&Offer::key(self.node.cluster().local()), &offer, &|| true)
+            .await?;
         *offered = Some((fs, offer));
         self.announce();
         Ok(true)
@@ -417,16 +531,23 @@ impl Services {
             let view = views.borrow_and_update().clone();
             let has_state = store::exists(&view.config);
             let has_resource_groups = !self.groups.borrow().is_empty();
-            self.node.cluster().set_role(Role::Services, has_resource_groups);
+            self.node
+                .cluster()
+                .set_role(Role::Services, has_resource_groups);
             if !has_state {
-                self.world.send_replace(Some(Arc::new(World { config: view.config.clone(), ..World::default() })));
+                self.world.send_replace(Some(Arc::new(World {
+                    config: view.config.clone(),
+                    ..World::default()
+                })));
                 drop(is_recovered(&view).then(|| self.guard()));
             } else if is_recovered(&view) {
                 let must_read = idle >= TICKS_MAX || !free.is_empty();
                 idle = if must_read { 0 } else { idle };
                 let failure = self.run_round(must_read, &mut free).await.err();
                 if std::mem::replace(&mut said, failure.clone()) != failure {
-                    failure.iter().for_each(|failure| tracing::warn!("this node cannot take services now: {failure}"));
+                    failure.iter().for_each(|failure| {
+                        tracing::warn!("this node cannot take services now: {failure}")
+                    });
                 }
             }
             idle = tokio::select! {
@@ -438,12 +559,23 @@ impl Services {
         }
     }
 
-    async fn run_round(self: &Arc<Self>, must_read: bool, free: &mut BTreeMap<(Name, Term), Instant>) -> Outcome<()> {
-        let world = if must_read { Some(self.refresh().await) } else { None };
+    async fn run_round(
+        self: &Arc<Self>,
+        must_read: bool,
+        free: &mut BTreeMap<(Name, Term), Instant>,
+    ) -> Outcome<()> {
+        let world = if must_read {
+            Some(self.refresh().await)
+        } else {
+            None
+        };
         drop(self.guard());
         self.open_listeners();
         self.renew_survey(SURVEY_AGE_MAX).await;
-        world.iter().flatten().for_each(|world| self.judge_hooks(world));
+        world
+            .iter()
+            .flatten()
+            .for_each(|world| self.judge_hooks(world));
         let unrehearsed = self.rehearse();
         // A new offer wakes this task again, and can change the choice.
         if !self.offer().await?
@@ -455,18 +587,40 @@ impl Services {
         Ok(())
     }
 
-    /// `free` remembers since when this node has been a candidate for a resource group, and after which term.
-    fn take_groups(self: &Arc<Self>, world: &World, unrehearsed: &BTreeSet<Name>, free: &mut BTreeMap<(Name, Term), Instant>) {
+    /// `free` remembers since when this node has been a candidate for a resource group, and after
+    /// which term.
+    fn take_groups(
+        self: &Arc<Self>,
+        world: &World,
+        unrehearsed: &BTreeSet<Name>,
+        free: &mut BTreeMap<(Name, Term), Instant>,
+    ) {
         let (now, before) = (self.node.cluster().now(), std::mem::take(free));
         for (group, wait) in world.place(self.node.cluster().local()) {
-            let key = (group.clone(), world.records.get(&group).map(|record| record.term).unwrap_or_default());
+            let key = (
+                group.clone(),
+                world
+                    .records
+                    .get(&group)
+                    .map(|record| record.term)
+                    .unwrap_or_default(),
+            );
             let since = before.get(&key).copied().unwrap_or(now);
             let is_busy = self.groups.borrow().contains_key(&group) || self.plans.borrow().closes;
-            let wait = if unrehearsed.contains(&group) { wait.max(rehearsal::TIME_MAX) } else { wait };
+            let wait = if unrehearsed.contains(&group) {
+                wait.max(rehearsal::TIME_MAX)
+            } else {
+                wait
+            };
             if now.since(since) >= wait && !is_busy {
                 self.set_stage(&group, Stage::Passing);
-                let builtin = world.catalog.get(&group).filter(|service| service.is_builtin()).cloned();
-                self.node.spawn(self.clone().take_group(group, key.1, builtin));
+                let builtin = world
+                    .catalog
+                    .get(&group)
+                    .filter(|service| service.is_builtin())
+                    .cloned();
+                self.node
+                    .spawn(self.clone().take_group(group, key.1, builtin));
             }
             free.insert(key, since);
         }
@@ -480,43 +634,71 @@ impl Services {
         let fresh = async {
             let (one, this) = (self.reading.clone().lock_owned().await, self.clone());
             // The read continues without this caller, and serves the next one.
-            self.node.spawn(async move { drop((this.read().await, one)) });
+            self.node
+                .spawn(async move { drop((this.read().await, one)) });
             drop(self.reading.lock().await);
         };
         let _ = timeout(REPORT_TIME_MAX, fresh).await;
         let now = self.node.cluster().now();
-        if let Some((_, why)) = self.unread.lock().as_ref().filter(|(since, _)| now.since(*since) >= READ_TIME_MAX) {
+        if let Some((_, why)) = self
+            .unread
+            .lock()
+            .as_ref()
+            .filter(|(since, _)| now.since(*since) >= READ_TIME_MAX)
+        {
             return Overview::unknown(why);
         }
         let world = self.world.borrow().clone();
-        let unread = || store::require_within_reach(&self.node.config()).err().map(|error| Overview::unknown(&error.message));
-        world.map(|world| world.overview()).or_else(unread).unwrap_or_default()
+        let unread = || {
+            store::require_within_reach(&self.node.config())
+                .err()
+                .map(|error| Overview::unknown(&error.message))
+        };
+        world
+            .map(|world| world.overview())
+            .or_else(unread)
+            .unwrap_or_default()
     }
 
-    /// Prepares the supervisors for a restart of the daemon. Pass the locks on while the result exists.
+    /// Prepares the supervisors for a restart of the daemon. Pass the locks on while the result
+    /// exists.
     ///
     /// # Errors
     /// If the restart would harm a service, unless it `must` happen.
     pub async fn expect_restart(self: &Arc<Self>, must: bool) -> Outcome<Restarting> {
-        let can_mark = if self.groups.borrow().is_empty() { Ok(()) } else { store::require_within_reach(&self.node.config()) };
+        let can_mark = if self.groups.borrow().is_empty() {
+            Ok(())
+        } else {
+            store::require_within_reach(&self.node.config())
+        };
         // A change that has stopped services must also start them again.
-        let _editing = timeout(OFFER_TIME_MAX, self.editing.clone().lock_owned()).await.ok();
+        let _editing = timeout(OFFER_TIME_MAX, self.editing.clone().lock_owned())
+            .await
+            .ok();
         if !must {
             can_mark.clone()?;
-            _editing
-                .as_ref()
-                .ok_or_else(|| Failure::new("a command on this node is changing the services; try again after it"))?;
+            _editing.as_ref().ok_or_else(|| {
+                Failure::new("a command on this node is changing the services; try again after it")
+            })?;
         }
-        let restarting =
-            Restarting { services: self.clone(), _editing, _restart_lock: self.restart_lock.clone().write_owned().await };
+        let restarting = Restarting {
+            services: self.clone(),
+            _editing,
+            _restart_lock: self.restart_lock.clone().write_owned().await,
+        };
         self.plans.send_modify(|plans| plans.restarts = true);
         if can_mark.is_ok() {
-            let _ = self.groups.subscribe().wait_for(|groups| groups.values().all(|stage| *stage != Stage::Held)).await;
+            let _ = self
+                .groups
+                .subscribe()
+                .wait_for(|groups| groups.values().all(|stage| *stage != Stage::Held))
+                .await;
         }
         Ok(restarting)
     }
 
-    /// Stops this node's services, so that other nodes take them at once. Call this before the mounts end.
+    /// Stops this node's services, so that other nodes take them at once. Call this before the
+    /// mounts end.
     pub async fn close(&self) {
         self.plans.send_modify(|plans| plans.closes = true);
         if !self.plans.borrow().has_resumed || !store::exists(&self.node.config()) {
@@ -531,7 +713,9 @@ impl Services {
         };
         let mut groups = self.groups.subscribe();
         let own = async {
-            let _ = groups.wait_for(|groups| groups.values().all(|stage| *stage == Stage::Cleared)).await;
+            let _ = groups
+                .wait_for(|groups| groups.values().all(|stage| *stage == Stage::Cleared))
+                .await;
             let _ = timeout(OFFER_TIME_MAX, groups.wait_for(BTreeMap::is_empty)).await;
         };
         let ended = async { tokio::join!(self.renew_offer(), own, self.outlast_others()) };
@@ -546,15 +730,22 @@ impl Services {
         }
     }
 
-    /// Waits while other nodes stop their services. If all nodes stop at once, those still need a majority.
+    /// Waits while other nodes stop their services. If all nodes stop at once, those still need a
+    /// majority.
     async fn outlast_others(&self) {
         let began = tokio::time::Instant::now();
         while let Ok(Ok(world)) = timeout(OFFER_TIME_MAX, self.refresh()).await {
-            let mut others = world.holders.iter().filter(|(_, (node, _))| *node != self.node.cluster().local()).peekable();
+            let mut others = world
+                .holders
+                .iter()
+                .filter(|(_, (node, _))| *node != self.node.cluster().local())
+                .peekable();
             let may_stop = others.peek().is_some() && began.elapsed() < CLOSE_NEWS;
             let stops = others.any(|(group, (node, _))| {
                 world.offers.get(node).is_some_and(Offer::is_stopping)
-                    || world.live(group).is_some_and(|record| record.progress.is_leaving)
+                    || world
+                        .live(group)
+                        .is_some_and(|record| record.progress.is_leaving)
             });
             if !may_stop && !stops {
                 return;

@@ -1,13 +1,15 @@
-//! Carries calls from any node to the owner of a resource group, and repeats them until an owner answers.
+//! Carries calls from any node to the owner of a resource group, and repeats them until an owner
+//! answers.
 //!
-//! Each call has a [`Ticket`]. The owner logs the ticket and the answer with the call's effect ([`Memory`]), so a repeated call gets
-//! its old answer.
+//! Each call has a [`Ticket`]. The owner logs the ticket and the answer with the call's effect
+//! ([`Memory`]), so a repeated call gets its old answer.
 //!
 //! Invariants:
-//! - Each attempt names a term, and only that term's owner acts on it. Only the answer to the newest attempt's term counts. So an
-//!   answer that has needed no log cannot be contradicted by another attempt.
-//! - All queues are bounded. Callers and stores wait for space in an outbox. Any other full queue drops what arrives, and the
-//!   caller repeats it.
+//! - Each attempt names a term, and only that term's owner acts on it. Only the answer to the
+//!   newest attempt's term counts. So an answer that has needed no log cannot be contradicted by
+//!   another attempt.
+//! - All queues are bounded. Callers and stores wait for space in an outbox. Any other full queue
+//!   drops what arrives, and the caller repeats it.
 //!
 //! Excludes: the meaning of calls.
 
@@ -37,7 +39,8 @@ const SOON: Duration = Duration::from_millis(50);
 pub(crate) const SPACE_AGAIN: Duration = Duration::from_millis(5);
 /// The first pause before a call is repeated after silence. It doubles.
 const LATER: Duration = Duration::from_secs(3);
-/// The size of the calls that may wait for the owners on one node, and the least size that a call counts for.
+/// The size of the calls that may wait for the owners on one node, and the least size that a call
+/// counts for.
 const WAITING_BYTES: (usize, usize) = (256 << 20, 1 << 10);
 
 /// A message between two nodes.
@@ -51,7 +54,11 @@ enum Note {
         body: Bytes,
     },
     /// Without a body, the node does not serve this term.
-    Answer { term: Term, ticket: Ticket, body: Option<Bytes> },
+    Answer {
+        term: Term,
+        ticket: Ticket,
+        body: Option<Bytes>,
+    },
 }
 
 /// The place of a resource group, as far as this node knows.
@@ -105,14 +112,45 @@ pub(crate) struct Calls {
 
 impl Line {
     /// Makes another attempt for each call that `is_due`.
-    fn attempt(&mut self, group: &Name, caller: Caller, from: u64, is_due: impl Fn(&Pending) -> bool) -> Vec<(NodeId, Note)> {
-        let (Some((node, term)), Some(&floor)) = (self.route.owner, self.pending.keys().next()) else { return Vec::new() };
-        let due = self.pending.range_mut(from..).filter(|(_, call)| is_due(call) && call.term <= Some(term));
+    fn attempt(
+        &mut self,
+        group: &Name,
+        caller: Caller,
+        from: u64,
+        is_due: impl Fn(&Pending) -> bool,
+    ) -> Vec<(NodeId, Note)> {
+        let (Some((node, term)), Some(&floor)) = (self.route.owner, self.pending.keys().next())
+        else {
+            return Vec::new();
+        };
+        let due = self
+            .pending
+            .range_mut(from..)
+            .filter(|(_, call)| is_due(call) && call.term <= Some(term));
         let note = |(&number, call): (&u64, &mut Pending)| {
-            let pause = if call.term == Some(term) { call.pause } else { LATER };
-            (call.term, call.repeat_at, call.pause) =
-                (Some(term), Instant::now() + pause, pause.saturating_mul(2).min(8 * LATER));
-            (node, Note::Call { group: group.clone(), term, ticket: Ticket { caller, number, floor }, body: call.body.clone() })
+            let pause = if call.term == Some(term) {
+                call.pause
+            } else {
+                LATER
+            };
+            (call.term, call.repeat_at, call.pause) = (
+                Some(term),
+                Instant::now() + pause,
+                pause.saturating_mul(2).min(8 * LATER),
+            );
+            (
+                node,
+                Note::Call {
+                    group: group.clone(),
+                    term,
+                    ticket: Ticket {
+                        caller,
+                        number,
+                        floor,
+                    },
+                    body: call.body.clone(),
+                },
+            )
         };
         due.map(note).collect()
     }
@@ -144,37 +182,67 @@ impl Calls {
     /// Sets the resource groups that this node may call. The calls to all others fail.
     pub(crate) fn route(self: &Arc<Self>, routes: BTreeMap<Name, Route>) {
         let (mut state, mut notes) = (self.state.lock(), Vec::new());
-        state.lines.retain(|group, line| routes.get(group).is_some_and(|route| route.born == line.route.born));
+        state.lines.retain(|group, line| {
+            routes
+                .get(group)
+                .is_some_and(|route| route.born == line.route.born)
+        });
         for (group, route) in routes {
-            let line = state.lines.entry(group.clone()).or_insert(Line { route, pending: BTreeMap::new() });
+            let line = state.lines.entry(group.clone()).or_insert(Line {
+                route,
+                pending: BTreeMap::new(),
+            });
             if std::mem::replace(&mut line.route, route) != route && !line.pending.is_empty() {
                 notes.extend(line.attempt(&group, self.caller(), 0, |_| true));
             }
         }
         drop(state);
-        notes.into_iter().for_each(|(node, note)| self.send(node, note));
+        notes
+            .into_iter()
+            .for_each(|(node, note)| self.send(node, note));
     }
 
-    /// Returns the owner's answer. `None` if the resource group is gone, or no answer comes in time. The call may have had its
-    /// effect then.
-    pub(crate) async fn call(self: &Arc<Self>, group: &Name, born: Edition, body: Bytes, patience: Duration) -> Option<Bytes> {
+    /// Returns the owner's answer. `None` if the resource group is gone, or no answer comes in
+    /// time. The call may have had its effect then.
+    pub(crate) async fn call(
+        self: &Arc<Self>,
+        group: &Name,
+        born: Edition,
+        body: Bytes,
+        patience: Duration,
+    ) -> Option<Bytes> {
         let ((done, answer), now) = (oneshot::channel(), Instant::now());
         let owner = || Some(self.state.lock().lines.get(group)?.route.owner?.0);
         while owner().is_some_and(|node| !self.has_space(node)) && now.elapsed() < patience {
             sleep(SPACE_AGAIN).await;
         }
         let notes = {
-            let State { lines, last_number, is_ticking } = &mut *self.state.lock();
-            let line = lines.get_mut(group).filter(|line| line.route.born == born)?;
+            let State {
+                lines,
+                last_number,
+                is_ticking,
+            } = &mut *self.state.lock();
+            let line = lines
+                .get_mut(group)
+                .filter(|line| line.route.born == born)?;
             *last_number += 1;
-            let call = Pending { body, done, term: None, repeat_at: now, pause: LATER, give_up_at: now + patience };
+            let call = Pending {
+                body,
+                done,
+                term: None,
+                repeat_at: now,
+                pause: LATER,
+                give_up_at: now + patience,
+            };
             line.pending.insert(*last_number, call);
             if !std::mem::replace(is_ticking, true) {
                 self.node.spawn(self.clone().tick());
             }
             line.attempt(group, self.caller(), *last_number, |_| true)
         };
-        notes.into_iter().for_each(|(node, note)| self.send(node, note));
+        notes
+            .into_iter()
+            .for_each(|(node, note)| self.send(node, note));
         answer.await.ok()
     }
 
@@ -184,7 +252,8 @@ impl Calls {
             sleep(SOON).await;
             let (now, mut notes, mut state) = (Instant::now(), Vec::new(), self.state.lock());
             for (group, line) in &mut state.lines {
-                line.pending.retain(|_, call| now < call.give_up_at && !call.done.is_closed());
+                line.pending
+                    .retain(|_, call| now < call.give_up_at && !call.done.is_closed());
                 notes.extend(line.attempt(group, self.caller(), 0, |call| call.repeat_at <= now));
             }
             state.is_ticking = state.lines.values().any(|line| !line.pending.is_empty());
@@ -192,7 +261,9 @@ impl Calls {
                 return;
             }
             drop(state);
-            notes.into_iter().for_each(|(node, note)| self.send(node, note));
+            notes
+                .into_iter()
+                .for_each(|(node, note)| self.send(node, note));
         }
     }
 
@@ -210,32 +281,81 @@ impl Calls {
     }
 
     pub(crate) fn answer(self: &Arc<Self>, call: &Incoming, body: Bytes) {
-        self.send(call.ticket.caller.node, Note::Answer { term: call.term, ticket: call.ticket, body: Some(body) });
+        self.send(
+            call.ticket.caller.node,
+            Note::Answer {
+                term: call.term,
+                ticket: call.ticket,
+                body: Some(body),
+            },
+        );
     }
 
     fn send(self: &Arc<Self>, to: NodeId, note: Note) {
-        if to == self.node.cluster().local() { self.receive(note) } else { self.post.send(&self.node, to, note) }
+        if to == self.node.cluster().local() {
+            self.receive(note)
+        } else {
+            self.post.send(&self.node, to, note)
+        }
     }
 
     fn receive(self: &Arc<Self>, note: Note) {
         match note {
-            Note::Call { group, term, ticket, body } => {
+            Note::Call {
+                group,
+                term,
+                ticket,
+                body,
+            } => {
                 let bytes = u32::try_from(body.len() + WAITING_BYTES.1).unwrap_or(u32::MAX);
-                let Ok(_space) = self.free_space.clone().try_acquire_many_owned(bytes) else { return };
-                let call = Incoming { ticket, body, term, _space };
-                let is_taken =
-                    self.inboxes.lock().get(&group).is_some_and(|(own, inbox)| *own == term && inbox.send(call).is_ok());
+                let Ok(_space) = self.free_space.clone().try_acquire_many_owned(bytes) else {
+                    return;
+                };
+                let call = Incoming {
+                    ticket,
+                    body,
+                    term,
+                    _space,
+                };
+                let is_taken = self
+                    .inboxes
+                    .lock()
+                    .get(&group)
+                    .is_some_and(|(own, inbox)| *own == term && inbox.send(call).is_ok());
                 if !is_taken {
-                    self.send(ticket.caller.node, Note::Answer { term, ticket, body: None });
+                    self.send(
+                        ticket.caller.node,
+                        Note::Answer {
+                            term,
+                            ticket,
+                            body: None,
+                        },
+                    );
                 }
             }
             Note::Answer { term, ticket, body } if self.caller.get() == Some(&ticket.caller) => {
                 let mut state = self.state.lock();
-                let is_awaited = |line: &&mut Line| line.pending.get(&ticket.number).is_some_and(|call| call.term == Some(term));
-                let Some(line) = state.lines.values_mut().find(is_awaited) else { return };
+                let is_awaited = |line: &&mut Line| {
+                    line.pending
+                        .get(&ticket.number)
+                        .is_some_and(|call| call.term == Some(term))
+                };
+                let Some(line) = state.lines.values_mut().find(is_awaited) else {
+                    return;
+                };
                 match body {
-                    Some(body) => _ = line.pending.remove(&ticket.number).map(|call| call.done.send(body)),
-                    None => _ = line.pending.entry(ticket.number).and_modify(Pending::hasten),
+                    Some(body) => {
+                        _ = line
+                            .pending
+                            .remove(&ticket.number)
+                            .map(|call| call.done.send(body))
+                    }
+                    None => {
+                        _ = line
+                            .pending
+                            .entry(ticket.number)
+                            .and_modify(Pending::hasten)
+                    }
                 }
             }
             Note::Answer { .. } => {}
@@ -244,8 +364,13 @@ impl Calls {
 
     fn session_ended(&self, node: NodeId) {
         let mut state = self.state.lock();
-        let lines = state.lines.values_mut().filter(|line| line.route.owner.is_some_and(|(owner, _)| owner == node));
-        lines.flat_map(|line| line.pending.values_mut()).for_each(Pending::hasten);
+        let lines = state
+            .lines
+            .values_mut()
+            .filter(|line| line.route.owner.is_some_and(|(owner, _)| owner == node));
+        lines
+            .flat_map(|line| line.pending.values_mut())
+            .for_each(Pending::hasten);
     }
 }
 

@@ -1,11 +1,13 @@
-//! A resource group's log of records, in a file system of this layer. `docs/format.md` has the layout.
+//! A resource group's log of records, in a file system of this layer. `docs/format.md` has the
+//! layout.
 //!
-//! The log alternates between two files, its *volumes*. A new volume begins with records that replace the old one, and its header
-//! is written last. The records go into space that is reserved ahead. So an append changes no inode, and a full pool shows before
-//! a record needs the space.
+//! The log alternates between two files, its *volumes*. A new volume begins with records that
+//! replace the old one, and its header is written last. The records go into space that is reserved
+//! ahead. So an append changes no inode, and a full pool shows before a record needs the space.
 //!
 //! Invariants:
-//! - At most one record is not durable. So a bad record with a later one behind it is damage, and never a torn end.
+//! - At most one record is not durable. So a bad record with a later one behind it is damage, and
+//!   never a torn end.
 //! - Each change asks whether the owner still has its group.
 //! - After an error of a change, the journal must be opened anew.
 
@@ -50,14 +52,34 @@ fn checksum(parts: &[&[u8]]) -> [u8; 16] {
 
 impl Volume {
     fn header(&self) -> Vec<u8> {
-        let fields = [*MAGIC, self.generation.to_le_bytes(), self.salt.to_le_bytes(), self.base.to_le_bytes()];
+        let fields = [
+            *MAGIC,
+            self.generation.to_le_bytes(),
+            self.salt.to_le_bytes(),
+            self.base.to_le_bytes(),
+        ];
         [fields.as_flattened(), &checksum(&[fields.as_flattened()])].concat()
     }
 
     async fn read_header(fs: &FileSystem, file: Ino) -> fs::Result<(Option<Volume>, u64)> {
-        let (bytes, reserved) = (fs.read(file, 0, 48).await?.contiguous(), fs.attributes(file).await?.size);
-        let field = |at: usize| bytes.get(8 * at..).and_then(|mut rest| rest.try_get_u64_le().ok()).unwrap_or(0);
-        let volume = Volume { file, generation: field(1), salt: field(2), base: field(3), end: FIRST, reserved };
+        let (bytes, reserved) = (
+            fs.read(file, 0, 48).await?.contiguous(),
+            fs.attributes(file).await?.size,
+        );
+        let field = |at: usize| {
+            bytes
+                .get(8 * at..)
+                .and_then(|mut rest| rest.try_get_u64_le().ok())
+                .unwrap_or(0)
+        };
+        let volume = Volume {
+            file,
+            generation: field(1),
+            salt: field(2),
+            base: field(3),
+            end: FIRST,
+            reserved,
+        };
         Ok(((volume.header() == bytes).then_some(volume), reserved))
     }
 
@@ -69,7 +91,13 @@ impl Volume {
     fn frame(&self, record: &[u8]) -> BytesMut {
         let start = [self.mark(self.end), (record.len() as u64).to_le_bytes()];
         let mut framed = BytesMut::with_capacity(HEAD_BYTES + record.len() + ALIGN);
-        [start.as_flattened(), &checksum(&[start.as_flattened(), record]), record].iter().for_each(|part| framed.put_slice(part));
+        [
+            start.as_flattened(),
+            &checksum(&[start.as_flattened(), record]),
+            record,
+        ]
+        .iter()
+        .for_each(|part| framed.put_slice(part));
         framed.resize(framed.len().next_multiple_of(ALIGN), 0);
         framed
     }
@@ -95,8 +123,15 @@ pub(crate) struct Files<'a> {
 
 impl<'a> Files<'a> {
     pub(crate) async fn open(store: &'a Store, key: &'a str) -> Outcome<Files<'a>> {
-        let both = Box::pin(store.pair(key)).await.context(|| format!("cannot open {key} in file system {}", store.1))?;
-        Ok(Files { fs: store.fs(), fs_name: store.1, key, both })
+        let both = Box::pin(store.pair(key))
+            .await
+            .context(|| format!("cannot open {key} in file system {}", store.1))?;
+        Ok(Files {
+            fs: store.fs(),
+            fs_name: store.1,
+            key,
+            both,
+        })
     }
 
     fn cannot(&self, verb: &str) -> String {
@@ -104,15 +139,26 @@ impl<'a> Files<'a> {
     }
 
     fn damage(&self, offset: u64) -> Failure {
-        Failure::new(format!("{}: it is damaged at byte {offset}", self.cannot("read")))
+        Failure::new(format!(
+            "{}: it is damaged at byte {offset}",
+            self.cannot("read")
+        ))
     }
 
     async fn newest(&self) -> Outcome<Option<Volume>> {
         let mut found = Vec::new();
         for file in self.both {
-            found.push(Box::pin(Volume::read_header(self.fs, file)).await.context(|| self.cannot("read"))?);
+            found.push(
+                Box::pin(Volume::read_header(self.fs, file))
+                    .await
+                    .context(|| self.cannot("read"))?,
+            );
         }
-        match found.iter().filter_map(|(volume, _)| *volume).max_by_key(|volume| volume.generation) {
+        match found
+            .iter()
+            .filter_map(|(volume, _)| *volume)
+            .max_by_key(|volume| volume.generation)
+        {
             // The first volume gets its header before anything else.
             None if found.iter().any(|(_, size)| *size > 0) => Err(self.damage(0)),
             newest => Ok(newest),
@@ -124,10 +170,17 @@ impl<'a> Files<'a> {
         for file in self.both {
             // The first call may report the loss of a record that nobody has counted on.
             if self.fs.fsync(file, false).await.is_err() {
-                self.fs.fsync(file, false).await.context(|| self.cannot("flush"))?;
+                self.fs
+                    .fsync(file, false)
+                    .await
+                    .context(|| self.cannot("flush"))?;
             }
         }
-        Ok(Reader { files: self, volume: self.newest().await?, buffer: BytesMut::new() })
+        Ok(Reader {
+            files: self,
+            volume: self.newest().await?,
+            buffer: BytesMut::new(),
+        })
     }
 }
 
@@ -135,7 +188,15 @@ impl<'a> Reader<'a> {
     /// Reads until the buffer has this many bytes. Returns false at the end of the file.
     async fn fill(&mut self, volume: Volume, bytes: usize) -> Outcome<bool> {
         while self.buffer.len() < bytes {
-            let read = self.files.fs.read(volume.file, volume.end + self.buffer.len() as u64, READ_BYTES).await;
+            let read = self
+                .files
+                .fs
+                .read(
+                    volume.file,
+                    volume.end + self.buffer.len() as u64,
+                    READ_BYTES,
+                )
+                .await;
             match read.context(|| self.files.cannot("read"))?.contiguous() {
                 more if more.is_empty() => return Ok(false),
                 more => self.buffer.extend_from_slice(&more),
@@ -151,29 +212,55 @@ impl<'a> Reader<'a> {
         if !self.fill(volume, HEAD_BYTES).await? || self.buffer[..8] != volume.mark(volume.end) {
             return Ok(None);
         }
-        let length = usize::try_from((&self.buffer[8..]).get_u64_le()).unwrap_or(usize::MAX).min(isize::MAX as usize);
+        let length = usize::try_from((&self.buffer[8..]).get_u64_le())
+            .unwrap_or(usize::MAX)
+            .min(isize::MAX as usize);
         let total = (HEAD_BYTES + length).next_multiple_of(ALIGN);
         if !self.fill(volume, total).await?
-            || checksum(&[&self.buffer[..16], &self.buffer[HEAD_BYTES..][..length]]) != self.buffer[16..HEAD_BYTES]
+            || checksum(&[&self.buffer[..16], &self.buffer[HEAD_BYTES..][..length]])
+                != self.buffer[16..HEAD_BYTES]
         {
             return Ok(None);
         }
-        self.volume = Some(Volume { end: volume.end + total as u64, ..volume });
-        Ok(Some(self.buffer.split_to(total).freeze().slice(HEAD_BYTES..HEAD_BYTES + length)))
+        self.volume = Some(Volume {
+            end: volume.end + total as u64,
+            ..volume
+        });
+        Ok(Some(
+            self.buffer
+                .split_to(total)
+                .freeze()
+                .slice(HEAD_BYTES..HEAD_BYTES + length),
+        ))
     }
 
-    /// The next record. If an owner writes meanwhile, the end lies at some moment after the start of the reading.
+    /// The next record. If an owner writes meanwhile, the end lies at some moment after the start
+    /// of the reading.
     pub(crate) async fn next(&mut self) -> Outcome<Option<Bytes>> {
-        let Some(volume) = self.volume else { return Ok(None) };
+        let Some(volume) = self.volume else {
+            return Ok(None);
+        };
         if let Some(record) = self.take(volume).await? {
             return Ok(Some(record));
         }
-        if self.files.newest().await?.is_none_or(|newest| newest.generation != volume.generation) {
-            return Err(Failure::new(format!("{}: its owner has replaced it meanwhile", self.files.cannot("read"))));
+        if self
+            .files
+            .newest()
+            .await?
+            .is_none_or(|newest| newest.generation != volume.generation)
+        {
+            return Err(Failure::new(format!(
+                "{}: its owner has replaced it meanwhile",
+                self.files.cannot("read")
+            )));
         }
         if volume.end < volume.base || self.has_later_record(volume).await? {
             // The owner may have added both records since the first look.
-            return self.take(volume).await?.map(Some).ok_or_else(|| self.files.damage(volume.end));
+            return self
+                .take(volume)
+                .await?
+                .map(Some)
+                .ok_or_else(|| self.files.damage(volume.end));
         }
         Ok(None)
     }
@@ -183,7 +270,8 @@ impl<'a> Reader<'a> {
         while !is_found && rest.end < volume.reserved && self.fill(rest, ALIGN).await? {
             let words = self.buffer.as_chunks::<ALIGN>().0;
             let mut places = (rest.end..).step_by(ALIGN).zip(words);
-            is_found = places.any(|(offset, word)| offset > volume.end && *word == volume.mark(offset));
+            is_found =
+                places.any(|(offset, word)| offset > volume.end && *word == volume.mark(offset));
             rest.end += (words.len() * ALIGN) as u64;
             self.buffer.clear();
         }
@@ -191,9 +279,18 @@ impl<'a> Reader<'a> {
         Ok(is_found)
     }
 
-    /// Continues the journal after its last record. `seed` must differ from that of all earlier owners.
-    pub(crate) async fn into_journal(self, allowed: Allowed<'a>, seed: u64) -> Outcome<Journal<'a>> {
-        let writer = Writer { files: self.files, allowed, seed };
+    /// Continues the journal after its last record. `seed` must differ from that of all earlier
+    /// owners.
+    pub(crate) async fn into_journal(
+        self,
+        allowed: Allowed<'a>,
+        seed: u64,
+    ) -> Outcome<Journal<'a>> {
+        let writer = Writer {
+            files: self.files,
+            allowed,
+            seed,
+        };
         let volume = match self.volume {
             Some(volume) => volume,
             None => {
@@ -220,24 +317,57 @@ pub(crate) struct Writer<'a> {
 
 impl Writer<'_> {
     fn terms(&self) -> Terms<'_> {
-        Terms { allowed: self.allowed, ..Terms::NONE }
+        Terms {
+            allowed: self.allowed,
+            ..Terms::NONE
+        }
     }
 
     fn blank(&self, file: Ino, generation: u64) -> Volume {
-        let salt = (&checksum(&[&self.seed.to_le_bytes(), &generation.to_le_bytes()])[..]).get_u64_le();
-        Volume { file, generation, salt, base: FIRST, end: FIRST, reserved: 0 }
+        let salt =
+            (&checksum(&[&self.seed.to_le_bytes(), &generation.to_le_bytes()])[..]).get_u64_le();
+        Volume {
+            file,
+            generation,
+            salt,
+            base: FIRST,
+            end: FIRST,
+            reserved: 0,
+        }
     }
 
     async fn write(&self, file: Ino, offset: u64, bytes: &[u8]) -> Outcome<()> {
-        let written = self.files.fs.write_with(file, At::Offset(offset), Payload::new(offset, bytes), self.terms()).await;
-        let whole = written.and_then(|(_, count)| if count < bytes.len() as u64 { Err(FsError::NoSpace) } else { Ok(()) });
+        let written = self
+            .files
+            .fs
+            .write_with(
+                file,
+                At::Offset(offset),
+                Payload::new(offset, bytes),
+                self.terms(),
+            )
+            .await;
+        let whole = written.and_then(|(_, count)| {
+            if count < bytes.len() as u64 {
+                Err(FsError::NoSpace)
+            } else {
+                Ok(())
+            }
+        });
         whole.context(|| self.files.cannot("write"))
     }
 
     pub(crate) async fn flush(&self, volume: &Volume) -> Outcome<()> {
         let flushed = self.files.fs.fsync(volume.file, true).await;
-        // Another call may have taken the report of a loss. No write is lost while the resource group stays.
-        let stays = flushed.and_then(|()| if (self.allowed)() { Ok(()) } else { Err(FsError::Disk(sld::DiskError::Lost)) });
+        // Another call may have taken the report of a loss. No write is lost while the resource
+        // group stays.
+        let stays = flushed.and_then(|()| {
+            if (self.allowed)() {
+                Ok(())
+            } else {
+                Err(FsError::Disk(sld::DiskError::Lost))
+            }
+        });
         stays.context(|| self.files.cannot("flush"))
     }
 
@@ -256,15 +386,29 @@ impl Writer<'_> {
     }
 
     async fn shorten(&self, volume: &Volume, size: u64) -> Outcome<()> {
-        self.files.fs.truncate_with(volume.file, size, self.terms()).await.context(|| self.files.cannot("shorten"))?;
+        self.files
+            .fs
+            .truncate_with(volume.file, size, self.terms())
+            .await
+            .context(|| self.files.cannot("shorten"))?;
         self.flush(volume).await
     }
 
     /// Makes this much space certain for a volume.
     pub(crate) async fn reserve(&self, volume: &mut Volume, bytes: u64) -> Outcome<()> {
-        let (from, to) = (volume.reserved.max(FIRST), (volume.end + bytes).next_multiple_of(1 << 20));
+        let (from, to) = (
+            volume.reserved.max(FIRST),
+            (volume.end + bytes).next_multiple_of(1 << 20),
+        );
         if from < to {
-            let reserving = self.files.fs.allocate_with(volume.file, Allocate::Reserve, from, to - from, false, self.terms());
+            let reserving = self.files.fs.allocate_with(
+                volume.file,
+                Allocate::Reserve,
+                from,
+                to - from,
+                false,
+                self.terms(),
+            );
             reserving.await.context(|| self.files.cannot("enlarge"))?;
             volume.reserved = to;
         }
@@ -296,7 +440,9 @@ impl Journal<'_> {
 
     /// Makes the space larger than this.
     pub(crate) async fn reserve(&mut self, bytes: u64) -> Outcome<()> {
-        self.writer.reserve(&mut self.volume, bytes + STEP_BYTES).await
+        self.writer
+            .reserve(&mut self.volume, bytes + STEP_BYTES)
+            .await
     }
 
     /// Adds a record, and makes it durable.
@@ -305,11 +451,14 @@ impl Journal<'_> {
         self.writer.flush(&self.volume).await
     }
 
-    /// Gives back the space of the next volume, and of the records beyond this size. This may follow an error.
+    /// Gives back the space of the next volume, and of the records beyond this size. This may
+    /// follow an error.
     pub(crate) async fn abandon(self, bytes: u64) -> Outcome<()> {
         let (Journal { writer, volume }, draft) = (&self, self.draft());
         writer.free(draft).await?;
-        writer.shorten(volume, (FIRST + bytes).clamp(volume.base, volume.end)).await
+        writer
+            .shorten(volume, (FIRST + bytes).clamp(volume.base, volume.end))
+            .await
     }
 
     fn other(&self) -> Ino {
@@ -323,7 +472,10 @@ impl Journal<'_> {
 
     /// Continues in the next volume, whose records must replace all present ones.
     pub(crate) async fn switch(&mut self, next: Volume) -> Outcome<()> {
-        let next = Volume { base: next.end, ..next };
+        let next = Volume {
+            base: next.end,
+            ..next
+        };
         self.writer.flush(&next).await?;
         self.writer.write(next.file, 0, &next.header()).await?;
         self.writer.flush(&next).await?;

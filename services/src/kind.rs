@@ -1,4 +1,5 @@
-//! The kinds of things that a resource group can run. The shared code asks for the kind, and leaves its rules to its product.
+//! The kinds of things that a resource group can run. The shared code asks for the kind, and leaves
+//! its rules to its product.
 
 use crate::Name;
 use crate::groups::catalog::Service;
@@ -19,7 +20,8 @@ pub(crate) enum GroupKind {
 }
 
 impl GroupKind {
-    /// The catalog and the supervisors' orders store no kind, because the name and the description imply it.
+    /// The catalog and the supervisors' orders store no kind, because the name and the description
+    /// imply it.
     pub(crate) fn of(name: &Name, spec: &Spec) -> GroupKind {
         match spec.kind() {
             Kind::Service if spec.is_kept() => GroupKind::Kept,
@@ -40,7 +42,9 @@ impl Service {
     pub(crate) fn title(&self) -> String {
         let (index, whole) = (self.name.index(), self.name.whole());
         match self.kind() {
-            GroupKind::Partition if self.spec.parts() > 1 => format!("partition {index} of store {whole}"),
+            GroupKind::Partition if self.spec.parts() > 1 => {
+                format!("partition {index} of store {whole}")
+            }
             GroupKind::Member => format!("member {index} of troupe {whole}"),
             _ => format!("{} {}", self.spec.kind(), self.name),
         }
@@ -53,7 +57,10 @@ impl Service {
 
     /// Whether it has a journal, which ends with it.
     pub(crate) fn has_data(&self) -> bool {
-        matches!(self.kind(), GroupKind::Kept | GroupKind::Partition | GroupKind::Leader)
+        matches!(
+            self.kind(),
+            GroupKind::Kept | GroupKind::Partition | GroupKind::Leader
+        )
     }
 
     /// Whether a shim runs its program.

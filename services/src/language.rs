@@ -1,4 +1,5 @@
-//! The file of `pulsar apply`: a section `[service.NAME]`, `[kv.NAME]` or `[troupe.NAME]` for each, with the options of its `add` as the keys.
+//! The file of `pulsar apply`: a section `[service.NAME]`, `[kv.NAME]` or `[troupe.NAME]` for each,
+//! with the options of its `add` as the keys.
 
 use crate::groups::catalog::SERVICES_MAX;
 use crate::spec::{Fence, Kind, Spec, StoreSpec, TroupeSpec};
@@ -18,13 +19,20 @@ const SECTIONS: [(Kind, &str, &str); 3] = [
     (
         Kind::Service,
         "service",
-        "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, check_every, check_timeout, check_misses, before_start, stop, reload, apart, keep, hold, unfenced",
+        "command, unit, ip, dir, check, with, after, on, user, env, start_time, stop_time, \
+         check_every, check_timeout, check_misses, before_start, stop, reload, apart, keep, hold, \
+         unfenced",
     ),
-    (Kind::Store, "kv", "listen, partitions, max_memory, password_file, password_hash, on"),
+    (
+        Kind::Store,
+        "kv",
+        "listen, partitions, max_memory, password_file, password_hash, on",
+    ),
     (
         Kind::Troupe,
         "troupe",
-        "command, replicas, listen, password_file, password_hash, spread, timeout, replace_after, max_log, on, user, dir, env",
+        "command, replicas, listen, password_file, password_hash, spread, timeout, replace_after, \
+         max_log, on, user, dir, env",
     ),
 ];
 
@@ -49,7 +57,11 @@ impl Entry {
             troupe: (kind == Kind::Troupe).then(TroupeSpec::default),
             ..Spec::default()
         };
-        Entry { name, spec, lines: [(String::new(), line)].into() }
+        Entry {
+            name,
+            spec,
+            lines: [(String::new(), line)].into(),
+        }
     }
 
     /// The line of a key, or else that of the section.
@@ -66,7 +78,14 @@ struct Lines(Vec<usize>);
 
 impl Lines {
     fn of(bytes: &[u8]) -> Lines {
-        Lines(bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n').map(|(at, _)| at).collect())
+        Lines(
+            bytes
+                .iter()
+                .enumerate()
+                .filter(|(_, byte)| **byte == b'\n')
+                .map(|(at, _)| at)
+                .collect(),
+        )
     }
 
     fn at(&self, offset: usize) -> usize {
@@ -93,17 +112,32 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let lines = Lines::of(bytes);
     let text = std::str::from_utf8(bytes).map_err(|error| {
-        let encoding = if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) { "UTF-16" } else { "another encoding" };
-        (lines.at(error.valid_up_to()), format!("the file has {encoding}; save it as UTF-8"))
+        let encoding = if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+            "UTF-16"
+        } else {
+            "another encoding"
+        };
+        (
+            lines.at(error.valid_up_to()),
+            format!("the file has {encoding}; save it as UTF-8"),
+        )
     })?;
     let top = DeTable::parse(text).map_err(|error| {
         let at = error.span().map_or(0, |span| span.start);
         let line = text.lines().nth(lines.at(at) - 1).unwrap_or_default();
-        (lines.at(at), format!("{}{}", error.message(), pasting_advice(line)))
+        (
+            lines.at(at),
+            format!("{}{}", error.message(), pasting_advice(line)),
+        )
     })?;
     let mut sections = Vec::new();
     for (key, value) in top.get_ref() {
-        match (value.get_ref(), SECTIONS.iter().find(|(_, word, _)| key.get_ref().eq_ignore_ascii_case(word))) {
+        match (
+            value.get_ref(),
+            SECTIONS
+                .iter()
+                .find(|(_, word, _)| key.get_ref().eq_ignore_ascii_case(word)),
+        ) {
             (DeValue::Table(all), Some((kind, _, keys))) => {
                 sections.extend(all.iter().map(|(name, pairs)| (name, pairs, *kind, *keys)))
             }
@@ -111,7 +145,8 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
                 return Err((
                     lines.at(key.span().start),
                     format!(
-                        "{:?} cannot stand here; write [service.NAME], [kv.NAME] or [troupe.NAME], with single brackets",
+                        "{:?} cannot stand here; write [service.NAME], [kv.NAME] or \
+                         [troupe.NAME], with single brackets",
                         key.get_ref()
                     ),
                 ));
@@ -127,9 +162,18 @@ pub fn read_with(bytes: &[u8], read_file: ReadFile<'_>) -> Result<Vec<Entry>, Li
             return Err((line, format!("{name} has two sections")));
         }
         if entries.len() == SERVICES_MAX {
-            return Err((line, format!("a cluster can have at most {SERVICES_MAX} services")));
+            return Err((
+                line,
+                format!("a cluster can have at most {SERVICES_MAX} services"),
+            ));
         }
-        entries.push(entry(Entry::empty(name, kind, line), section, keys, &lines, read_file)?);
+        entries.push(entry(
+            Entry::empty(name, kind, line),
+            section,
+            keys,
+            &lines,
+            read_file,
+        )?);
     }
     Ok(entries)
 }
@@ -141,12 +185,16 @@ fn entry(
     lines: &Lines,
     read_file: ReadFile<'_>,
 ) -> Result<Entry, LineMistake> {
-    let (line, title) = (entry.line("").unwrap_or(1), format!("{} {}", entry.spec.kind(), entry.name));
+    let (line, title) = (
+        entry.line("").unwrap_or(1),
+        format!("{} {}", entry.spec.kind(), entry.name),
+    );
     let DeValue::Table(pairs) = section.get_ref() else {
         return Err((
             line,
             format!(
-                "{} must stand in a section like [service.NAME], [kv.NAME] or [troupe.NAME], with single brackets",
+                "{} must stand in a section like [service.NAME], [kv.NAME] or [troupe.NAME], with \
+                 single brackets",
                 entry.name
             ),
         ));
@@ -154,14 +202,25 @@ fn entry(
     let mut pairs = Vec::from_iter(pairs);
     pairs.sort_by_key(|(key, _)| key.span().start);
     for (key, value) in pairs {
-        let (line, key) = (lines.at(key.span().start), key.get_ref().to_lowercase().replace('-', "_"));
+        let (line, key) = (
+            lines.at(key.span().start),
+            key.get_ref().to_lowercase().replace('-', "_"),
+        );
         let mistake = |why| (line, format!("{title}: {why}"));
         match value.get_ref() {
-            value if keys.split(", ").any(|known| known == key) => set(&mut entry, &key, value, read_file).map_err(mistake)?,
-            DeValue::Table(_) => {
-                return Err(mistake(format!("{key:?} is unknown; write a name with a dot as [service.\"a.b\"]")));
+            value if keys.split(", ").any(|known| known == key) => {
+                set(&mut entry, &key, value, read_file).map_err(mistake)?
             }
-            _ => return Err(mistake(format!("the key {key:?} is unknown; the keys are {keys}"))),
+            DeValue::Table(_) => {
+                return Err(mistake(format!(
+                    "{key:?} is unknown; write a name with a dot as [service.\"a.b\"]"
+                )));
+            }
+            _ => {
+                return Err(mistake(format!(
+                    "the key {key:?} is unknown; the keys are {keys}"
+                )));
+            }
         }
         if entry.lines.insert(key.clone(), line).is_some() {
             return Err(mistake(format!("{key} stands twice")));
@@ -169,14 +228,24 @@ fn entry(
     }
     match entry.spec.clone().complete() {
         Ok(spec) => Ok(Entry { spec, ..entry }),
-        Err(mistake) => Err((entry.line(mistake.key).unwrap_or(line), format!("{title}: {}", mistake.text))),
+        Err(mistake) => Err((
+            entry.line(mistake.key).unwrap_or(line),
+            format!("{title}: {}", mistake.text),
+        )),
     }
 }
 
-fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, read_file: ReadFile<'_>) -> Result<(), String> {
+fn set(
+    Entry { name, spec, .. }: &mut Entry,
+    key: &str,
+    value: &DeValue<'_>,
+    read_file: ReadFile<'_>,
+) -> Result<(), String> {
     let one = || text(key, value);
     match (key, value) {
-        ("command", DeValue::String(line)) => spec.command = vec!["/bin/sh".into(), "-c".into(), line.to_string()],
+        ("command", DeValue::String(line)) => {
+            spec.command = vec!["/bin/sh".into(), "-c".into(), line.to_string()]
+        }
         ("command", _) => spec.command = texts(key, value)?,
         ("unit", _) => spec.unit = Some(one()?),
         ("ip", _) => spec.ip = words(key, value)?,
@@ -194,34 +263,60 @@ fn set(Entry { name, spec, .. }: &mut Entry, key: &str, value: &DeValue<'_>, rea
         ("on", _) => spec.on = words(key, value)?,
         ("user", _) => spec.user = Some(one()?),
         ("env", DeValue::Table(pairs)) => {
-            let pairs = pairs.iter().map(|(name, value)| Ok((name.get_ref().to_string(), text(key, value.get_ref())?)));
+            let pairs = pairs
+                .iter()
+                .map(|(name, value)| Ok((name.get_ref().to_string(), text(key, value.get_ref())?)));
             spec.env = pairs.collect::<Result<_, String>>()?;
         }
-        ("env", _) => spec.env = texts(key, value)?.iter().map(|pair| spec::variable(pair)).collect::<Result<_, _>>()?,
+        ("env", _) => {
+            spec.env = texts(key, value)?
+                .iter()
+                .map(|pair| spec::variable(pair))
+                .collect::<Result<_, _>>()?
+        }
         ("start_time", _) => spec.start_time = Some(spec::time(&one()?)?),
         ("stop_time", _) => spec.stop_time = Some(spec::time(&one()?)?),
-        ("keep", DeValue::Boolean(_)) => return Err("keep takes the time between two checkpoints, such as \"60s\"".into()),
+        ("keep", DeValue::Boolean(_)) => {
+            return Err("keep takes the time between two checkpoints, such as \"60s\"".into());
+        }
         ("keep", _) => spec.keep = Some(spec::time(&one()?)?),
         ("hold", DeValue::Boolean(holds)) => spec.hold = *holds,
-        ("unfenced", DeValue::Boolean(is_unfenced)) => spec.fence = if *is_unfenced { Fence::Waived } else { Fence::Checked },
-        ("hold" | "unfenced", _) => return Err(format!("{key} takes true or false, without quotes")),
+        ("unfenced", DeValue::Boolean(is_unfenced)) => {
+            spec.fence = if *is_unfenced {
+                Fence::Waived
+            } else {
+                Fence::Checked
+            }
+        }
+        ("hold" | "unfenced", _) => {
+            return Err(format!("{key} takes true or false, without quotes"));
+        }
         ("listen", _) => spec.listen = Some(spec::listen(&one()?)?),
-        ("password_file" | "password_hash", _) if spec.password.is_some() => return Err("it can have only one password".into()),
+        ("password_file" | "password_hash", _) if spec.password.is_some() => {
+            return Err("it can have only one password".into());
+        }
         ("password_file", _) => spec.password = Some(spec::password(name, &read_file(&one()?)?)?),
         ("password_hash", _) => spec.password = Some(one()?.parse()?),
         ("replicas", _) => spec.troupe.get_or_insert_default().replicas = number(key, value)?,
         ("spread", _) => spec.troupe.get_or_insert_default().spread = Some(one()?),
         ("timeout", _) => spec.troupe.get_or_insert_default().timeout = spec::time(&one()?)?,
-        ("replace_after", _) => spec.troupe.get_or_insert_default().replace_after = spec::time(&one()?)?,
-        ("max_log", _) => spec.troupe.get_or_insert_default().max_log = Some(one()?.parse::<Size>()?.0),
+        ("replace_after", _) => {
+            spec.troupe.get_or_insert_default().replace_after = spec::time(&one()?)?
+        }
+        ("max_log", _) => {
+            spec.troupe.get_or_insert_default().max_log = Some(one()?.parse::<Size>()?.0)
+        }
         ("partitions", _) => spec.store.get_or_insert_default().partitions = number(key, value)?,
-        ("max_memory", _) => spec.store.get_or_insert_default().max_memory = one()?.parse::<Size>()?.0,
+        ("max_memory", _) => {
+            spec.store.get_or_insert_default().max_memory = one()?.parse::<Size>()?.0
+        }
         _ => return Err(format!("the key {key:?} is unknown")),
     }
     Ok(())
 }
 
-/// The end of an error about a line of TOML, if the line has a character that a web page or a word processor puts in.
+/// The end of an error about a line of TOML, if the line has a character that a web page or a word
+/// processor puts in.
 pub fn pasting_advice(line: &str) -> &'static str {
     if line.contains(['“', '”', '‘', '’']) {
         "; use straight quotes"
@@ -241,7 +336,10 @@ fn text(key: &str, value: &DeValue<'_>) -> Result<String, String> {
 }
 
 fn number<T: FromStr>(key: &str, value: &DeValue<'_>) -> Result<T, String> {
-    text(key, value).ok().and_then(|text| text.trim().parse().ok()).ok_or_else(|| format!("{key} takes a small whole number"))
+    text(key, value)
+        .ok()
+        .and_then(|text| text.trim().parse().ok())
+        .ok_or_else(|| format!("{key} takes a small whole number"))
 }
 
 /// Reads a list, or a single text.
@@ -256,7 +354,9 @@ fn texts(key: &str, value: &DeValue<'_>) -> Result<Vec<String>, String> {
 fn words<T: FromStr<Err: ToString>>(key: &str, value: &DeValue<'_>) -> Result<Vec<T>, String> {
     let texts = texts(key, value)?;
     let words = texts.iter().flat_map(|text| text.split(',')).map(str::trim);
-    words.map(|word| word.parse().map_err(|why: T::Err| why.to_string())).collect()
+    words
+        .map(|word| word.parse().map_err(|why: T::Err| why.to_string()))
+        .collect()
 }
 
 /// Quotes a text. All control characters are escaped, because the file may go to a terminal.
@@ -271,8 +371,13 @@ fn quote(text: &str) -> String {
 }
 
 fn exact_size(bytes: u64) -> String {
-    let unit = [("G", 30), ("M", 20), ("K", 10)].into_iter().find(|(_, shift)| bytes.trailing_zeros() >= *shift);
-    unit.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
+    let unit = [("G", 30), ("M", 20), ("K", 10)]
+        .into_iter()
+        .find(|(_, shift)| bytes.trailing_zeros() >= *shift);
+    unit.map_or_else(
+        || bytes.to_string(),
+        |(unit, shift)| format!("{}{unit}", bytes >> shift),
+    )
 }
 
 /// Writes one service as a section.
@@ -282,17 +387,32 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         (!items.is_empty()).then(|| format!("[{}]", items.join(", ")))
     }
     let one = |text: Option<&str>| text.map(quote);
-    let time = |time: Option<_>| time.map(|time| quote(&humantime::format_duration(time).to_string()));
-    let env: Vec<String> = spec.env.iter().map(|(key, value)| format!("{key} = {}", quote(value))).collect();
+    let time =
+        |time: Option<_>| time.map(|time| quote(&humantime::format_duration(time).to_string()));
+    let env: Vec<String> = spec
+        .env
+        .iter()
+        .map(|(key, value)| format!("{key} = {}", quote(value)))
+        .collect();
     let pairs = [
         ("command", list(&spec.command)),
         ("unit", one(spec.unit.as_deref())),
         ("ip", list(&spec.ip)),
-        ("dir", if spec.care.more_dirs.is_empty() { one(spec.dir.as_deref()) } else { list(&Vec::from_iter(spec.dirs())) }),
+        (
+            "dir",
+            if spec.care.more_dirs.is_empty() {
+                one(spec.dir.as_deref())
+            } else {
+                list(&Vec::from_iter(spec.dirs()))
+            },
+        ),
         ("check", one(spec.check.as_deref())),
         ("check_every", time(spec.care.check_every)),
         ("check_timeout", time(spec.care.check_timeout)),
-        ("check_misses", spec.care.check_misses.map(|count| count.to_string())),
+        (
+            "check_misses",
+            spec.care.check_misses.map(|count| count.to_string()),
+        ),
         ("before_start", one(spec.care.before_start.as_deref())),
         ("stop", one(spec.care.stop.as_deref())),
         ("reload", one(spec.care.reload.as_deref())),
@@ -301,40 +421,104 @@ pub(crate) fn write(name: &Name, spec: &Spec) -> String {
         ("after", list(&spec.after)),
         ("on", list(&spec.on)),
         ("user", one(spec.user.as_deref())),
-        ("env", (!env.is_empty()).then(|| format!("{{ {} }}", env.join(", ")))),
-        ("unfenced", (spec.fence == Fence::Waived).then(|| "true".into())),
+        (
+            "env",
+            (!env.is_empty()).then(|| format!("{{ {} }}", env.join(", "))),
+        ),
+        (
+            "unfenced",
+            (spec.fence == Fence::Waived).then(|| "true".into()),
+        ),
         ("start_time", time(spec.start_time)),
         ("stop_time", time(spec.stop_time)),
         ("keep", time(spec.keep)),
         ("hold", spec.hold.then(|| "true".into())),
-        ("listen", spec.listen.map(|address| quote(&address.to_string()))),
-        ("replicas", spec.troupe.as_ref().map(|troupe| troupe.replicas.to_string())),
-        ("spread", one(spec.troupe.as_ref().and_then(|troupe| troupe.spread.as_deref()))),
-        ("timeout", time(spec.troupe.as_ref().map(|troupe| troupe.timeout))),
-        ("replace_after", time(spec.troupe.as_ref().map(|troupe| troupe.replace_after))),
-        ("max_log", spec.max_log().map(|bytes| quote(&exact_size(bytes)))),
-        ("partitions", spec.store.as_ref().map(|store| store.partitions.to_string())),
-        ("max_memory", spec.store.as_ref().map(|store| quote(&exact_size(store.max_memory)))),
-        ("password_hash", spec.password.as_ref().map(|hash| quote(&hash.to_string()))),
+        (
+            "listen",
+            spec.listen.map(|address| quote(&address.to_string())),
+        ),
+        (
+            "replicas",
+            spec.troupe
+                .as_ref()
+                .map(|troupe| troupe.replicas.to_string()),
+        ),
+        (
+            "spread",
+            one(spec
+                .troupe
+                .as_ref()
+                .and_then(|troupe| troupe.spread.as_deref())),
+        ),
+        (
+            "timeout",
+            time(spec.troupe.as_ref().map(|troupe| troupe.timeout)),
+        ),
+        (
+            "replace_after",
+            time(spec.troupe.as_ref().map(|troupe| troupe.replace_after)),
+        ),
+        (
+            "max_log",
+            spec.max_log().map(|bytes| quote(&exact_size(bytes))),
+        ),
+        (
+            "partitions",
+            spec.store
+                .as_ref()
+                .map(|store| store.partitions.to_string()),
+        ),
+        (
+            "max_memory",
+            spec.store
+                .as_ref()
+                .map(|store| quote(&exact_size(store.max_memory))),
+        ),
+        (
+            "password_hash",
+            spec.password.as_ref().map(|hash| quote(&hash.to_string())),
+        ),
     ];
-    let name = if name.as_str().contains('.') { quote(name.as_str()) } else { name.to_string() };
-    let word = SECTIONS.iter().find(|(kind, ..)| *kind == spec.kind()).map_or("", |(_, word, _)| word);
+    let name = if name.as_str().contains('.') {
+        quote(name.as_str())
+    } else {
+        name.to_string()
+    };
+    let word = SECTIONS
+        .iter()
+        .find(|(kind, ..)| *kind == spec.kind())
+        .map_or("", |(_, word, _)| word);
     let mut section = format!("[{word}.{name}]");
-    for (key, value) in pairs.into_iter().filter_map(|(key, value)| Some((key, value?))) {
+    for (key, value) in pairs
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)))
+    {
         let _ = write!(section, "\n{key} = {value}");
     }
     if let Some(key) = spec.unknown_key() {
-        let _ = write!(section, "\n# Only a later version can print the option {}.", quote(key));
+        let _ = write!(
+            section,
+            "\n# Only a later version can print the option {}.",
+            quote(key)
+        );
     }
     section
 }
 
-/// Applies the pairs of `pulsar ha set` to a description. A key that stands several times gets a list, and an empty value unsets it.
+/// Applies the pairs of `pulsar ha set` to a description. A key that stands several times gets a
+/// list, and an empty value unsets it.
 pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Result<Entry, String> {
     let (mut spec, mut values) = (spec.clone(), BTreeMap::<String, Vec<String>>::new());
-    let keys = SECTIONS.iter().find(|(kind, ..)| *kind == spec.kind()).map_or("", |(.., keys)| keys);
+    let keys = SECTIONS
+        .iter()
+        .find(|(kind, ..)| *kind == spec.kind())
+        .map_or("", |(.., keys)| keys);
     for (key, value) in pairs {
-        let key = key.trim().trim_start_matches('-').to_lowercase().replace('-', "_");
+        let key = key
+            .trim()
+            .trim_start_matches('-')
+            .to_lowercase()
+            .replace('-', "_");
         match (&*key, value.split_once('=')) {
             _ if keys.split(", ").all(|known| known != key) => {
                 return Err(format!("the key {key:?} is unknown; the keys are {keys}"));
@@ -342,21 +526,28 @@ pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Res
             ("env", Some((variable, text))) => _ = spec.env.insert(variable.into(), text.into()),
             ("env", None) if value.is_empty() => spec.env.clear(),
             ("env", None) => {
-                _ = spec.env.remove(value).ok_or_else(|| format!("it has no variable {value:?}; set one with env=KEY=VALUE"))?
+                _ = spec.env.remove(value).ok_or_else(|| {
+                    format!("it has no variable {value:?}; set one with env=KEY=VALUE")
+                })?
             }
             _ => {
-                let is_flag = ["hold", "unfenced"].contains(&&*key) && ["true", "false"].contains(&&**value);
-                values
-                    .entry(key)
-                    .or_default()
-                    .extend((!value.is_empty()).then(|| if is_flag { value.clone() } else { quote(value) }));
+                let is_flag =
+                    ["hold", "unfenced"].contains(&&*key) && ["true", "false"].contains(&&**value);
+                values.entry(key).or_default().extend(
+                    (!value.is_empty()).then(|| if is_flag { value.clone() } else { quote(value) }),
+                );
             }
         }
     }
     // The file's reader then judges the result, so both ways have the same keys and rules.
     let old = write(name, &spec.complete().map_err(|mistake| mistake.text)?);
-    let kept =
-        old.lines().filter(|line| line.split_once(" = ").is_none_or(|(key, _)| !values.contains_key(key))).map(str::to_owned);
+    let kept = old
+        .lines()
+        .filter(|line| {
+            line.split_once(" = ")
+                .is_none_or(|(key, _)| !values.contains_key(key))
+        })
+        .map(str::to_owned);
     let new = values.iter().filter_map(|(key, values)| match &values[..] {
         [] => None,
         [one] => Some(format!("{key} = {one}")),
@@ -364,7 +555,10 @@ pub(crate) fn amend(name: &Name, spec: &Spec, pairs: &[(String, String)]) -> Res
     });
     let entries = read(Vec::from_iter(kept.chain(new)).join("\n").as_bytes());
     let title = format!("service {name}: ");
-    entries.map_err(|(_, why)| why.trim_start_matches(&title).to_owned())?.pop().ok_or_else(|| "it has no description".into())
+    entries
+        .map_err(|(_, why)| why.trim_start_matches(&title).to_owned())?
+        .pop()
+        .ok_or_else(|| "it has no description".into())
 }
 
 #[cfg(test)]
@@ -378,12 +572,29 @@ mod tests {
                     [KV.k]\r\nlisten = '*:6379'\r\nMax-Memory = '1.5 GiB'\r\npartitions = 3\r\npassword_file = 'p'";
         let entries = read_with(text.as_bytes(), &|_| Ok(b"secret".into())).unwrap();
         let (first, second) = (&entries[0], &entries[1]);
-        assert_eq!((first.name.as_str(), first.spec.ip.len(), first.spec.start_time().as_secs()), ("z", 2, 120));
-        assert_eq!((second.line("env"), second.line("dir"), &*second.spec.env["B"]), (Some(8), Some(5), "7"));
+        assert_eq!(
+            (
+                first.name.as_str(),
+                first.spec.ip.len(),
+                first.spec.start_time().as_secs()
+            ),
+            ("z", 2, 120)
+        );
+        assert_eq!(
+            (
+                second.line("env"),
+                second.line("dir"),
+                &*second.spec.env["B"]
+            ),
+            (Some(8), Some(5), "7")
+        );
         for entry in entries {
             let printed = write(&entry.name, &entry.spec);
             let again = read(printed.as_bytes()).unwrap().remove(0);
-            assert!(!printed.contains('\u{1b}') && (again.name, again.spec) == (entry.name, entry.spec), "{printed}");
+            assert!(
+                !printed.contains('\u{1b}') && (again.name, again.spec) == (entry.name, entry.spec),
+                "{printed}"
+            );
         }
     }
 
@@ -400,14 +611,21 @@ mod tests {
             (b"[service.a]\n\nip = '10.0.0.300'", 3, "no address"),
             (b"\n\n[services.a]", 3, "[service.NAME]"),
             ("[service.a]\nunit = “a”".as_bytes(), 2, "straight quotes"),
-            ("[service.a]\nunit =\u{a0}'a'".as_bytes(), 2, "no-break space"),
+            (
+                "[service.a]\nunit =\u{a0}'a'".as_bytes(),
+                2,
+                "no-break space",
+            ),
             (b"\xff\xfe[\0", 1, "UTF-16"),
             (b"\n# \xe4", 2, "UTF-8"),
             (deep.as_bytes(), 2, ""),
         ];
         for (bytes, line, words) in wrong {
             let found = read(bytes).unwrap_err();
-            assert!(found.0 == line && found.1.contains(words), "{found:?} lacks {line} and {words}");
+            assert!(
+                found.0 == line && found.1.contains(words),
+                "{found:?} lacks {line} and {words}"
+            );
         }
     }
 
@@ -415,13 +633,34 @@ mod tests {
     fn set_changes_only_its_keys() {
         let text = b"[service.a]\ncommand = ['x', 'y']\nip = '::2'\ncheck = 'c'\ndir = '/m'\nenv = { A = '1', B = '2' }";
         let Entry { name, spec, .. } = read(text).unwrap().remove(0);
-        let set = |line: &str| amend(&name, &spec, &Vec::from_iter(line.split(' ').map(|pair| spec::variable(pair).unwrap())));
-        let new = set("check-every=5s ip=::2,::3 env=A env=C=\"\n dir=/m dir=/log stop=s check_misses=7").unwrap().spec;
+        let set = |line: &str| {
+            amend(
+                &name,
+                &spec,
+                &Vec::from_iter(line.split(' ').map(|pair| spec::variable(pair).unwrap())),
+            )
+        };
+        let new =
+            set("check-every=5s ip=::2,::3 env=A env=C=\"\n dir=/m dir=/log stop=s check_misses=7")
+                .unwrap()
+                .spec;
         let changed = Vec::from_iter(spec.differences(&new).into_iter().map(|(key, _)| key));
-        assert_eq!(changed, ["ip", "dir", "env", "check_every", "check_misses", "stop"]);
+        assert_eq!(
+            changed,
+            ["ip", "dir", "env", "check_every", "check_misses", "stop"]
+        );
         assert_eq!(Vec::from_iter(new.env.values()), ["2", "\"\n"]);
-        assert_eq!(serde_json::from_value::<Spec>(serde_json::to_value(&new).unwrap()).unwrap(), new);
-        assert_eq!(set("check=").unwrap().spec, Spec { check: None, ..spec.clone() });
+        assert_eq!(
+            serde_json::from_value::<Spec>(serde_json::to_value(&new).unwrap()).unwrap(),
+            new
+        );
+        assert_eq!(
+            set("check=").unwrap().spec,
+            Spec {
+                check: None,
+                ..spec.clone()
+            }
+        );
         let wrong = [
             ("chek=x", "the keys are"),
             ("check= check_every=1s", "needs a check"),

@@ -1,4 +1,5 @@
-//! Decides on which addresses a node listens for the clients of stores and troupes, and says which nodes cannot.
+//! Decides on which addresses a node listens for the clients of stores and troupes, and says which
+//! nodes cannot.
 
 use crate::admin::{Answers, note};
 use crate::calls::Route;
@@ -38,24 +39,42 @@ pub struct ListenAddress {
 impl Service {
     pub(crate) fn listen_address(&self) -> Option<ListenAddress> {
         let address = self.spec.listen.filter(|_| self.name.index() == 0)?;
-        Some(ListenAddress { name: self.name.clone(), born: self.born, address, kind: self.spec.kind() })
+        Some(ListenAddress {
+            name: self.name.clone(),
+            born: self.born,
+            address,
+            kind: self.spec.kind(),
+        })
     }
 
     fn is_welcome(&self, means: &Means) -> bool {
-        let is_privileged = self.spec.listen.is_some_and(|address| address.port() < PORT_UNPRIVILEGED);
+        let is_privileged = self
+            .spec
+            .listen
+            .is_some_and(|address| address.port() < PORT_UNPRIVILEGED);
         // Only a kind of a later version has a port, and is neither a store nor a troupe.
-        self.spec.kind() != Kind::Service && means.allows(if is_privileged { ROOT } else { self.spec.user() })
+        self.spec.kind() != Kind::Service
+            && means.allows(if is_privileged {
+                ROOT
+            } else {
+                self.spec.user()
+            })
     }
 }
 
 impl Catalog {
     pub(crate) fn behind(&self, listen_address: &ListenAddress) -> Option<&Service> {
-        self.get(&listen_address.name).filter(|service| service.born == listen_address.born)
+        self.get(&listen_address.name)
+            .filter(|service| service.born == listen_address.born)
     }
 
     /// The addresses at which a node with these means should listen.
     pub(crate) fn listen_addresses(&self, means: &Means) -> Vec<ListenAddress> {
-        self.services.iter().filter(|service| service.is_welcome(means)).filter_map(Service::listen_address).collect()
+        self.services
+            .iter()
+            .filter(|service| service.is_welcome(means))
+            .filter_map(Service::listen_address)
+            .collect()
     }
 }
 
@@ -73,22 +92,58 @@ pub(crate) struct Listeners {
 impl World {
     /// The resource groups that take calls.
     pub(crate) fn routes(&self) -> BTreeMap<Name, Route> {
-        let route = |service: &Service| Route { born: service.born, owner: self.holders.get(&service.group).copied() };
-        let called = self.catalog.services.iter().filter(|service| service.kind() != GroupKind::Program);
-        called.map(|service| (service.name.clone(), route(service))).collect()
+        let route = |service: &Service| Route {
+            born: service.born,
+            owner: self.holders.get(&service.group).copied(),
+        };
+        let called = self
+            .catalog
+            .services
+            .iter()
+            .filter(|service| service.kind() != GroupKind::Program);
+        called
+            .map(|service| (service.name.clone(), route(service)))
+            .collect()
     }
 
     pub(crate) fn listeners(&self, service: &Service) -> Listeners {
-        let (mut found, Some(listen_address)) = (Listeners::default(), service.listen_address()) else {
+        let (mut found, Some(listen_address)) = (Listeners::default(), service.listen_address())
+        else {
             return Listeners::default();
         };
         let tried = |node: &NodeId| {
-            Some(&self.offers.get(node)?.means.listen_addresses.iter().find(|(own, _)| *own == listen_address)?.1)
+            Some(
+                &self
+                    .offers
+                    .get(node)?
+                    .means
+                    .listen_addresses
+                    .iter()
+                    .find(|(own, _)| *own == listen_address)?
+                    .1,
+            )
         };
-        let host = |node: &NodeId| self.config.nodes.get(node)?.addr.rsplit_once(':').map(|(host, _)| host);
-        for node in self.offers.iter().filter(|(_, offer)| service.is_welcome(&offer.means)).map(|(node, _)| node) {
-            // The nodes of `pulsar dev up` share one network, so only one of them can have the port.
-            let has_neighbour = || self.offers.keys().any(|other| host(other) == host(node) && tried(other) == Some(&None));
+        let host = |node: &NodeId| {
+            self.config
+                .nodes
+                .get(node)?
+                .addr
+                .rsplit_once(':')
+                .map(|(host, _)| host)
+        };
+        for node in self
+            .offers
+            .iter()
+            .filter(|(_, offer)| service.is_welcome(&offer.means))
+            .map(|(node, _)| node)
+        {
+            // The nodes of `pulsar dev up` share one network, so only one of them can have the
+            // port.
+            let has_neighbour = || {
+                self.offers
+                    .keys()
+                    .any(|other| host(other) == host(node) && tried(other) == Some(&None))
+            };
             match tried(node) {
                 None => found.are_late = true,
                 Some(None) => found.open.push(node_name(&self.config, *node)),
@@ -108,34 +163,66 @@ impl World {
     /// Finds nodes that cannot listen for a service's clients.
     pub(crate) fn deafness(&self, service: &Service) -> Option<Problem> {
         let faults = Some(self.listeners(service).faults).filter(|faults| !faults.is_empty())?;
-        let what = format!("some clients cannot reach {} {}: {}", service.spec.kind(), service.name, faults.join(", "));
-        let action = "stop the program that has the port, or choose another one with 'pulsar apply'".into();
-        Some(Problem { code: "not_listening".into(), level: Level::Bad, what, action })
+        let what = format!(
+            "some clients cannot reach {} {}: {}",
+            service.spec.kind(),
+            service.name,
+            faults.join(", ")
+        );
+        let action =
+            "stop the program that has the port, or choose another one with 'pulsar apply'".into();
+        Some(Problem {
+            code: "not_listening".into(),
+            level: Level::Bad,
+            what,
+            action,
+        })
     }
 }
 
 impl Services {
-    /// Waits until each node has tried to listen for the clients of these services. Fails if none can.
+    /// Waits until each node has tried to listen for the clients of these services. Fails if none
+    /// can.
     pub(crate) async fn until_listening(&self, names: &[Name], answers: &Answers) -> Outcome<()> {
         let began = Instant::now();
         for name in names {
             let (address, listeners) = loop {
                 let world = self.look().await?;
-                let Some(service) = world.catalog.get(name) else { break Default::default() };
+                let Some(service) = world.catalog.get(name) else {
+                    break Default::default();
+                };
                 let listeners = world.listeners(service);
                 if !listeners.are_late || began.elapsed() >= LISTEN_TIME.0 {
-                    break (service.listen_address().map(|listen_address| listen_address.address), listeners);
+                    break (
+                        service
+                            .listen_address()
+                            .map(|listen_address| listen_address.address),
+                        listeners,
+                    );
                 }
                 sleep(LISTEN_TIME.1).await;
             };
             let Some(address) = address else { continue };
             if listeners.open.is_empty() {
-                let why = listeners.faults.first().map_or("a port below 1024 needs 'pulsar allow --add root'", |why| why);
+                let why = listeners
+                    .faults
+                    .first()
+                    .map_or("a port below 1024 needs 'pulsar allow --add root'", |why| {
+                        why
+                    });
                 return Err(Failure::new(format!(
-                    "no node listens for {name}: {why}\nthe nodes keep trying; free the port, or choose another one with 'pulsar apply'"
+                    "no node listens for {name}: {why}\nthe nodes keep trying; free the port, or \
+                     choose another one with 'pulsar apply'"
                 )));
             }
-            note(answers, format!("{name} listens on {address} of {}", listeners.open.join(", "))).await;
+            note(
+                answers,
+                format!(
+                    "{name} listens on {address} of {}",
+                    listeners.open.join(", ")
+                ),
+            )
+            .await;
             for fault in listeners.faults {
                 note(answers, format!("warning: {fault}")).await;
             }

@@ -28,14 +28,16 @@ pub struct Means {
     pub has_systemd: bool,
     /// Whether the daemon is still restoring its mounts.
     pub awaits_mounts: bool,
-    /// The users, units and libraries that the machine has or lacks for the services of the catalog.
+    /// The users, units and libraries that the machine has or lacks for the services of the
+    /// catalog.
     pub survey: Survey,
     /// The addresses at which it has tried to listen, each with its error.
     #[serde(rename = "doors")]
     pub listen_addresses: Vec<(ListenAddress, Option<String>)>,
     /// The results of its rehearsals, as far as they have found anything.
     pub findings: BTreeMap<Name, Findings>,
-    /// The services whose hook has ended here after another node had started them, each with its number of starts at that time.
+    /// The services whose hook has ended here after another node had started them, each with its
+    /// number of starts at that time.
     pub late_hooks: BTreeMap<Name, u64>,
     /// The ways in which a service could run twice.
     pub holes: Holes,
@@ -72,11 +74,15 @@ pub struct Guarded {
 
 impl Means {
     pub(crate) fn findings(&self, service: &Service) -> Option<&Findings> {
-        self.findings.get(&service.name).filter(|found| found.edition == service.edition)
+        self.findings
+            .get(&service.name)
+            .filter(|found| found.edition == service.edition)
     }
 
     pub(crate) fn allows(&self, user: &str) -> bool {
-        self.allowed.iter().any(|allowed| allowed == user || allowed == ROOT)
+        self.allowed
+            .iter()
+            .any(|allowed| allowed == user || allowed == ROOT)
     }
 }
 
@@ -93,7 +99,8 @@ pub enum UnitFault {
 }
 
 impl UnitFault {
-    /// Continues a sentence about a node. It advises no stop, because that of a second server would write into the shared files.
+    /// Continues a sentence about a node. It advises no stop, because that of a second server would
+    /// write into the shared files.
     pub(crate) fn describe(self, unit: &str) -> String {
         match self {
             UnitFault::Missing => format!("has no unit {unit}"),
@@ -148,7 +155,8 @@ pub struct Rehearsal {
     pub mount: Option<Mount>,
     /// Those of its further directories.
     pub more_mounts: Vec<Mount>,
-    /// Whether the node could take the service. Otherwise the machine runs nothing, and only looks for the addresses.
+    /// Whether the node could take the service. Otherwise the machine runs nothing, and only looks
+    /// for the addresses.
     pub is_fit: bool,
 }
 
@@ -199,7 +207,9 @@ struct NoScripts;
 
 impl Interpreter for NoScripts {
     fn exchange(&mut self, _: Input) -> BoxFuture<'_, Result<Output, String>> {
-        Box::pin(std::future::ready(Err("this machine runs no scripts".into())))
+        Box::pin(std::future::ready(Err(
+            "this machine runs no scripts".into()
+        )))
     }
 }
 
@@ -218,7 +228,8 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Begins to guard these units and no others, and to look for [`Holes`]. The future only waits for the result.
+    /// Begins to guard these units and no others, and to look for [`Holes`]. The future only waits
+    /// for the result.
     fn guard(&self, _units: Vec<Guarded>) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -233,18 +244,29 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(BTreeMap::new()))
     }
 
-    /// Names a process that works in these directories outside all supervisors' groups, unless this unit runs.
-    fn outsider(&self, _unit: Option<String>, _dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
+    /// Names a process that works in these directories outside all supervisors' groups, unless this
+    /// unit runs.
+    fn outsider(
+        &self,
+        _unit: Option<String>,
+        _dirs: Vec<PathBuf>,
+    ) -> BoxFuture<'_, Option<String>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Asks the neighbours for these addresses. Returns those that have an owner, each with its Ethernet address.
+    /// Asks the neighbours for these addresses. Returns those that have an owner, each with its
+    /// Ethernet address.
     fn probe(&self, _addresses: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Listens at these addresses, and at no others. Returns the error of each. A later call tries again.
-    fn listen(&self, listen_addresses: &[ListenAddress], _services: &Arc<Services>) -> Vec<Option<String>> {
+    /// Listens at these addresses, and at no others. Returns the error of each. A later call tries
+    /// again.
+    fn listen(
+        &self,
+        listen_addresses: &[ListenAddress],
+        _services: &Arc<Services>,
+    ) -> Vec<Option<String>> {
         vec![None; listen_addresses.len()]
     }
 
@@ -272,11 +294,12 @@ pub trait Machine: Send + Sync {
         Box::pin(std::future::ready(None))
     }
 
-    /// Kills a resource group's supervisor and its programs. Each of them has the signal when this returns. It must not wait for
-    /// the cluster.
+    /// Kills a resource group's supervisor and its programs. Each of them has the signal when this
+    /// returns. It must not wait for the cluster.
     fn strike(&self, group: &Name);
 
-    /// Like `strike`, and removes whatever the group has left. Returns false if a process is still there.
+    /// Like `strike`, and removes whatever the group has left. Returns false if a process is still
+    /// there.
     fn clear(&self, group: &Name) -> BoxFuture<'_, bool>;
 
     /// Reads a service's output on this machine.

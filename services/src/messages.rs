@@ -1,7 +1,8 @@
 //! The messages between a daemon and a supervisor.
 //!
-//! Invariant: a supervisor outlives upgrades, and the records of the resource groups store its reports. So these types, and the
-//! types in their fields, only gain fields, and each new field has a default.
+//! Invariant: a supervisor outlives upgrades, and the records of the resource groups store its
+//! reports. So these types, and the types in their fields, only gain fields, and each new field has
+//! a default.
 
 pub use crate::groups::catalog::{Edition, Term};
 pub use node::report::status::ServiceState;
@@ -48,7 +49,8 @@ pub struct Mount {
     pub here: String,
     /// The mount point that the service expects.
     pub expected: String,
-    /// All mount points of the file system on this node; empty while the daemon does not know them yet.
+    /// All mount points of the file system on this node; empty while the daemon does not know them
+    /// yet.
     #[serde(default)]
     pub all: Vec<String>,
     /// Whether this node allows root, so that the mount may cover any place.
@@ -82,7 +84,8 @@ pub struct Member {
     /// The mounts of its further directories.
     #[serde(default)]
     pub more_mounts: Vec<Mount>,
-    /// Whether the administrator works on it. It then gets its addresses, but no check and no start of its program.
+    /// Whether the administrator works on it. It then gets its addresses, but no check and no start
+    /// of its program.
     #[serde(default)]
     pub is_maintained: bool,
     /// The last change that has asked for a reload.
@@ -102,13 +105,16 @@ pub struct Orders {
     pub basis: Edition,
     /// The services, in the order of their starts.
     pub members: Vec<Member>,
-    /// The failures of the members from this position on never end the term, because a move would not help.
+    /// The failures of the members from this position on never end the term, because a move would
+    /// not help.
     pub stays_from: Option<usize>,
-    /// The members from this position on follow a program, which must not restart for them. Only a fault of the node moves them.
+    /// The members from this position on follow a program, which must not restart for them. Only a
+    /// fault of the node moves them.
     pub spares_from: Option<usize>,
     /// The [`Failures::late`] of the earlier terms.
     pub late: BTreeMap<Name, u32>,
-    /// The members whose files wait for a disk or for another node. No restart could help them. The daemon adds these.
+    /// The members whose files wait for a disk or for another node. No restart could help them. The
+    /// daemon adds these.
     pub stalled: BTreeSet<Name>,
 }
 
@@ -190,12 +196,13 @@ pub struct Progress {
     pub has_served: bool,
     /// The [`crate::Findings::users`] of the services that run. The daemon adds them.
     pub users: BTreeMap<Name, BTreeMap<String, u32>>,
-    /// The last [`Member::reload`] of each service that has ended, with the end of a sentence about its failure.
+    /// The last [`Member::reload`] of each service that has ended, with the end of a sentence about
+    /// its failure.
     pub reloads: BTreeMap<Name, (Edition, Result<(), String>)>,
     /// The addresses of each service that runs.
     pub addresses: BTreeMap<Name, Vec<Address>>,
-    /// Whether the supervisor knows [`crate::spec::Care`], maintenance, reloads and new addresses. An older one would ignore
-    /// them.
+    /// Whether the supervisor knows [`crate::spec::Care`], maintenance, reloads and new addresses.
+    /// An older one would ignore them.
     pub takes_care: bool,
     /// The figures of a partition, once it serves calls.
     pub usage: Option<Usage>,

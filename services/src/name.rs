@@ -1,4 +1,5 @@
-//! The name of a service or a resource group. It is safe as a part of a path, of a unit's name, and of a line in a log.
+//! The name of a service or a resource group. It is safe as a part of a path, of a unit's name, and
+//! of a line in a log.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -7,8 +8,8 @@ use std::str::FromStr;
 /// The longest name. The path of a supervisor's socket must fit into a socket address.
 const BYTES_MAX: usize = 48;
 
-/// The name of a service. A resource group has the name of its first service. The further parts of a store or a troupe have names
-/// like `NAME@1`, which no user can give.
+/// The name of a service. A resource group has the name of its first service. The further parts of
+/// a store or a troupe have names like `NAME@1`, which no user can give.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Name(String);
@@ -22,11 +23,18 @@ impl Name {
     /// The name of a part. Part 0 has the name of the whole.
     #[must_use]
     pub fn part(&self, index: u16) -> Name {
-        if index == 0 { self.clone() } else { Name(format!("{self}@{index}")) }
+        if index == 0 {
+            self.clone()
+        } else {
+            Name(format!("{self}@{index}"))
+        }
     }
 
     pub(crate) fn index(&self) -> u16 {
-        self.0.split_once('@').and_then(|(_, index)| index.parse().ok()).unwrap_or(0)
+        self.0
+            .split_once('@')
+            .and_then(|(_, index)| index.parse().ok())
+            .unwrap_or(0)
     }
 
     /// The name without the number of its part.
@@ -39,7 +47,10 @@ impl TryFrom<String> for Name {
     type Error = String;
 
     fn try_from(text: String) -> Result<Name, String> {
-        match text.split_once('@').map(|(whole, index)| (whole, index.parse())) {
+        match text
+            .split_once('@')
+            .map(|(whole, index)| (whole, index.parse()))
+        {
             Some((whole, Ok(index))) => whole.parse().map(|whole: Name| whole.part(index)),
             _ => text.parse(),
         }
@@ -50,11 +61,14 @@ impl FromStr for Name {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Name, String> {
-        let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        let is_plain = text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         if !is_plain || !(1..=BYTES_MAX).contains(&text.len()) || text.starts_with(['-', '.']) {
             let text: String = text.chars().take(2 * BYTES_MAX).collect();
             return Err(format!(
-                "{text:?} cannot be the name of a service: use 1 to {BYTES_MAX} of a-z A-Z 0-9 . _ -, and begin with no - or ."
+                "{text:?} cannot be the name of a service: use 1 to {BYTES_MAX} of a-z A-Z 0-9 . \
+                 _ -, and begin with no - or ."
             ));
         }
         if text == "pulsard" {
@@ -76,11 +90,29 @@ mod tests {
 
     #[test]
     fn names_cannot_leave_their_directory() {
-        for text in ["", "..", "a/b", "-x", "a b", "a\n", "pulsard", &"x".repeat(BYTES_MAX + 1)] {
+        for text in [
+            "",
+            "..",
+            "a/b",
+            "-x",
+            "a b",
+            "a\n",
+            "pulsard",
+            &"x".repeat(BYTES_MAX + 1),
+        ] {
             assert!(text.parse::<Name>().is_err(), "{text:?}");
-            assert!(serde_json::from_value::<Name>(text.into()).is_err(), "{text:?}");
+            assert!(
+                serde_json::from_value::<Name>(text.into()).is_err(),
+                "{text:?}"
+            );
         }
-        assert!("a@1".parse::<Name>().is_err() && serde_json::from_value::<Name>("a@1".into()).unwrap().index() == 1);
+        assert!(
+            "a@1".parse::<Name>().is_err()
+                && serde_json::from_value::<Name>("a@1".into())
+                    .unwrap()
+                    .index()
+                    == 1
+        );
         assert!("Db-2.x_y".parse::<Name>().is_ok());
     }
 }

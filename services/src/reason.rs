@@ -1,7 +1,9 @@
-//! The reason for a service's state. The code decides by the variant, and only a report or a log shows the sentence.
+//! The reason for a service's state. The code decides by the variant, and only a report or a log
+//! shows the sentence.
 //!
-//! The records of the resource groups and the messages of the supervisors carry the sentence, because older versions read and
-//! write them too. This file alone turns a sentence back into its variant.
+//! The records of the resource groups and the messages of the supervisors carry the sentence,
+//! because older versions read and write them too. This file alone turns a sentence back into its
+//! variant.
 //!
 //! Invariants:
 //! - The sentence of a variant never changes.
@@ -99,7 +101,8 @@ impl From<Reason> for String {
 mod tests {
     use super::*;
 
-    /// The sentences are those of version 0.2.0, whose supervisors and records a later daemon meets.
+    /// The sentences are those of version 0.2.0, whose supervisors and records a later daemon
+    /// meets.
     #[test]
     fn old_sentences_pass_in_both_directions() {
         let all = [
@@ -108,14 +111,29 @@ mod tests {
             ("waits for its next owner", Reason::NoOwner),
             ("waits for db", Reason::WaitsFor("db".into())),
             ("has failed: x", Reason::Failed("x".into())),
-            ("has failed 3 checks in a row", Reason::FailedChecks("3 checks in a row".into())),
-            ("cannot continue from its checkpoint: x", Reason::CannotRestore("x".into())),
-            ("cannot start, because its first checkpoint fails: x", Reason::NoFirstCheckpoint("x".into())),
-            ("has exited with code 1", Reason::Other("has exited with code 1".into())),
+            (
+                "has failed 3 checks in a row",
+                Reason::FailedChecks("3 checks in a row".into()),
+            ),
+            (
+                "cannot continue from its checkpoint: x",
+                Reason::CannotRestore("x".into()),
+            ),
+            (
+                "cannot start, because its first checkpoint fails: x",
+                Reason::NoFirstCheckpoint("x".into()),
+            ),
+            (
+                "has exited with code 1",
+                Reason::Other("has exited with code 1".into()),
+            ),
         ];
         for (sentence, reason) in all {
             assert_eq!(serde_json::to_value(&reason).unwrap(), sentence);
-            assert_eq!(serde_json::from_value::<Reason>(sentence.into()).unwrap(), reason);
+            assert_eq!(
+                serde_json::from_value::<Reason>(sentence.into()).unwrap(),
+                reason
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps values of the layers above beside the catalog, where only root can read them and no replication carries them away.
+//! Keeps values of the layers above beside the catalog, where only root can read them and no
+//! replication carries them away.
 
 use crate::admin::Answers;
 use crate::groups::lock::Lock;
@@ -12,16 +13,28 @@ use std::sync::Arc;
 impl Services {
     /// Reads a value. `None` if nobody has written it.
     pub async fn shared<T: DeserializeOwned>(&self, key: &str) -> Outcome<Option<T>> {
-        if store::exists(&self.node.config()) { Store::open(&self.node).await?.get(key).await } else { Ok(None) }
+        if store::exists(&self.node.config()) {
+            Store::open(&self.node).await?.get(key).await
+        } else {
+            Ok(None)
+        }
     }
 
     /// Writes a value that no other node and no other task writes.
     pub async fn share_own(&self, key: &str, value: &impl Serialize) -> Outcome<()> {
-        Store::open(&self.node).await?.put(key, value, &|| true).await
+        Store::open(&self.node)
+            .await?
+            .put(key, value, &|| true)
+            .await
     }
 
     /// Changes a value that all nodes may change. The caller must poll this to its end.
-    pub async fn change_shared<T>(self: &Arc<Self>, key: &str, change: impl FnOnce(&mut T), answers: &Answers) -> Outcome<()>
+    pub async fn change_shared<T>(
+        self: &Arc<Self>,
+        key: &str,
+        change: impl FnOnce(&mut T),
+        answers: &Answers,
+    ) -> Outcome<()>
     where
         T: Serialize + DeserializeOwned + Default,
     {
@@ -30,24 +43,30 @@ impl Services {
         let changed = async {
             let mut value = self.shared(key).await?.unwrap_or_default();
             change(&mut value);
-            Store::open(&self.node).await?.put(key, &value, &|| Lock::CATALOG.is_held(&self.node, life)).await
+            Store::open(&self.node)
+                .await?
+                .put(key, &value, &|| Lock::CATALOG.is_held(&self.node, life))
+                .await
         };
         let changed = Box::pin(changed).await;
         self.end_editing().await;
         changed
     }
 
-    /// Creates a file system for users' data with the copies of the safest one, unless it exists. Returns the number of its copies
-    /// if this call has made it.
+    /// Creates a file system for users' data with the copies of the safest one, unless it exists.
+    /// Returns the number of its copies if this call has made it.
     pub async fn create_as_safe(&self, name: &str) -> Outcome<Option<u8>> {
         let (config, space) = (self.node.config(), node::admin::Space::Pooled(None));
         if config.fs_named(name).is_some_and(|(_, fs)| fs.formatted) {
             return Ok(None);
         }
         let (copies, spread) = safety::wanted(&config);
-        let Err(error) = self.node.mkfs(name, copies, space, spread).await else { return Ok(Some(copies)) };
+        let Err(error) = self.node.mkfs(name, copies, space, spread).await else {
+            return Ok(Some(copies));
+        };
         // Another node may create it at the same time.
         let made = Box::pin(self.node.filesystem(name)).await;
-        made.map(|_| None).map_err(|_| Failure::new(format!("cannot create file system {name}: {error}")))
+        made.map(|_| None)
+            .map_err(|_| Failure::new(format!("cannot create file system {name}: {error}")))
     }
 }

@@ -24,7 +24,8 @@ pub const ROOT: &str = "root";
 pub const NOBODY: &str = "nobody";
 /// The default of `start_time`.
 const START_TIME: Duration = Duration::from_secs(60);
-/// A service that has only addresses gets the time for one check, and this much more. Its server runs already.
+/// A service that has only addresses gets the time for one check, and this much more. Its server
+/// runs already.
 const CHECK_SLACK: Duration = Duration::from_secs(1);
 /// The default of `stop_time`.
 const STOP_TIME: Duration = Duration::from_secs(30);
@@ -50,19 +51,37 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Address, String> {
-        let (ip, interface) = text.trim().split_once('%').map_or((text.trim(), None), |(ip, interface)| (ip, Some(interface)));
+        let (ip, interface) = text
+            .trim()
+            .split_once('%')
+            .map_or((text.trim(), None), |(ip, interface)| (ip, Some(interface)));
         if let Some((ip, _)) = ip.split_once('/') {
-            return Err(format!("write the address {ip:?} without a prefix length; the node's own address brings the route"));
+            return Err(format!(
+                "write the address {ip:?} without a prefix length; the node's own address brings \
+                 the route"
+            ));
         }
-        let ip: IpAddr = ip.parse().map_err(|_| format!("{ip:?} is no address; write one like 10.0.0.100 or fd00::80%eth0"))?;
+        let ip: IpAddr = ip.parse().map_err(|_| {
+            format!("{ip:?} is no address; write one like 10.0.0.100 or fd00::80%eth0")
+        })?;
         if ip.is_unspecified() || ip.is_multicast() || ip == IpAddr::from([255; 4]) {
             return Err(format!("no machine can have the address {ip}"));
         }
-        let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        if let Some(name) = interface.filter(|name| !(1..16).contains(&name.len()) || !is_plain(name)) {
-            return Err(format!("{name:?} is no name of an interface; 'ip link' lists them"));
+        let is_plain = |name: &str| {
+            name.bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        };
+        if let Some(name) =
+            interface.filter(|name| !(1..16).contains(&name.len()) || !is_plain(name))
+        {
+            return Err(format!(
+                "{name:?} is no name of an interface; 'ip link' lists them"
+            ));
         }
-        Ok(Address { ip, interface: interface.map(str::to_owned) })
+        Ok(Address {
+            ip,
+            interface: interface.map(str::to_owned),
+        })
     }
 }
 
@@ -83,7 +102,9 @@ impl From<Address> for String {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.ip)?;
-        self.interface.iter().try_for_each(|interface| write!(f, "%{interface}"))
+        self.interface
+            .iter()
+            .try_for_each(|interface| write!(f, "%{interface}"))
     }
 }
 
@@ -91,7 +112,8 @@ impl fmt::Display for Address {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fence {
-    /// The service is older than the checks, so `status` only warns. A daemon replaces this value in a new description.
+    /// The service is older than the checks, so `status` only warns. A daemon replaces this value
+    /// in a new description.
     #[default]
     Unchecked,
     /// The service fails if a process leaves, or if none is left.
@@ -103,7 +125,11 @@ pub enum Fence {
 impl Fence {
     /// The value for the option `unfenced`.
     pub fn waived_if(is_unfenced: bool) -> Fence {
-        if is_unfenced { Fence::Waived } else { Fence::Unchecked }
+        if is_unfenced {
+            Fence::Waived
+        } else {
+            Fence::Unchecked
+        }
     }
 
     fn is_unchecked(&self) -> bool {
@@ -129,7 +155,8 @@ pub struct Spec {
     pub with: Option<Name>,
     /// The services that must be ready before this one starts.
     pub after: Vec<Name>,
-    /// The nodes that may run it, by name or as `KEY=VALUE`, the preferred ones first. Empty for all.
+    /// The nodes that may run it, by name or as `KEY=VALUE`, the preferred ones first. Empty for
+    /// all.
     pub on: Vec<String>,
     /// The user of the program and the check.
     pub user: Option<String>,
@@ -173,7 +200,10 @@ pub struct Mistake {
 
 impl Mistake {
     pub(crate) fn new(key: &'static str, text: impl Into<String>) -> Mistake {
-        Mistake { key, text: text.into() }
+        Mistake {
+            key,
+            text: text.into(),
+        }
     }
 }
 
@@ -182,7 +212,11 @@ impl Mistake {
 /// # Errors
 /// If the text is no time.
 pub fn time(text: &str) -> Result<Duration, String> {
-    let parsed = text.trim().parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(&text.trim().to_lowercase()));
+    let parsed = text
+        .trim()
+        .parse()
+        .map(Duration::from_secs)
+        .or_else(|_| humantime::parse_duration(&text.trim().to_lowercase()));
     parsed.map_err(|_| format!("{text:?} is no time; write one like 60s or 5min"))
 }
 
@@ -191,7 +225,9 @@ pub fn time(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// If the text has no `=`.
 pub fn variable(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or_else(|| format!("write the variable {text:?} as KEY=VALUE"))?;
+    let (key, value) = text
+        .split_once('=')
+        .ok_or_else(|| format!("write the variable {text:?} as KEY=VALUE"))?;
     Ok((key.into(), value.into()))
 }
 
@@ -207,15 +243,28 @@ impl Spec {
 
     /// An option or a kind that only a later version knows.
     pub(crate) fn unknown_key(&self) -> Option<&str> {
-        let inner = self.store.iter().map(|store| &store.unknown).chain(self.troupe.iter().map(|troupe| &troupe.unknown));
-        inner.chain([&self.unknown]).flat_map(Unknown::set_keys).next()
+        let inner = self
+            .store
+            .iter()
+            .map(|store| &store.unknown)
+            .chain(self.troupe.iter().map(|troupe| &troupe.unknown));
+        inner
+            .chain([&self.unknown])
+            .flat_map(Unknown::set_keys)
+            .next()
     }
 
     /// Takes over the keys that no command of this version can name.
     pub(crate) fn keep_unknown(&mut self, old: &Spec) {
         self.unknown.clone_from(&old.unknown);
-        self.store.iter_mut().zip(&old.store).for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
-        self.troupe.iter_mut().zip(&old.troupe).for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
+        self.store
+            .iter_mut()
+            .zip(&old.store)
+            .for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
+        self.troupe
+            .iter_mut()
+            .zip(&old.troupe)
+            .for_each(|(new, old)| new.unknown.clone_from(&old.unknown));
     }
 
     /// Whether its program continues from checkpoints.
@@ -229,12 +278,15 @@ impl Spec {
 
     /// The number of its resource groups.
     pub(crate) fn parts(&self) -> u16 {
-        self.store.as_ref().map_or(1, |store| store.partitions) + self.troupe.as_ref().map_or(0, |troupe| troupe.replicas)
+        self.store.as_ref().map_or(1, |store| store.partitions)
+            + self.troupe.as_ref().map_or(0, |troupe| troupe.replicas)
     }
 
     /// The user of the program and the check.
     pub fn user(&self) -> &str {
-        self.user.as_deref().unwrap_or(if self.store.is_some() { NOBODY } else { ROOT })
+        self.user
+            .as_deref()
+            .unwrap_or(if self.store.is_some() { NOBODY } else { ROOT })
     }
 
     /// Whether the service has more than addresses.
@@ -244,25 +296,43 @@ impl Spec {
 
     /// The user whom a node must allow.
     pub fn needs_consent_for(&self) -> &str {
-        if self.unit.is_some() || !self.ip.is_empty() || self.is_kept() { ROOT } else { self.user() }
+        if self.unit.is_some() || !self.ip.is_empty() || self.is_kept() {
+            ROOT
+        } else {
+            self.user()
+        }
     }
 
     /// How long the service may take to become ready.
     pub fn start_time(&self) -> Duration {
-        let only_checks = !self.has_program() && !self.ip.is_empty() && self.care.before_start.is_none();
-        self.start_time.unwrap_or(if only_checks { self.check_timeout() + CHECK_SLACK } else { START_TIME })
+        let only_checks =
+            !self.has_program() && !self.ip.is_empty() && self.care.before_start.is_none();
+        self.start_time.unwrap_or(if only_checks {
+            self.check_timeout() + CHECK_SLACK
+        } else {
+            START_TIME
+        })
     }
 
     /// How long the service may take to end.
     pub fn stop_time(&self) -> Duration {
-        self.stop_time.unwrap_or(if self.is_kept() { KEPT_STOP_TIME } else { STOP_TIME })
+        self.stop_time.unwrap_or(if self.is_kept() {
+            KEPT_STOP_TIME
+        } else {
+            STOP_TIME
+        })
     }
 
     /// The keys whose values differ, each with whether that needs a restart.
     pub(crate) fn differences(&self, other: &Spec) -> Vec<(&'static str, bool)> {
-        let plain = |spec: &Spec| spec.troupe.clone().map(|troupe| TroupeSpec { max_log: None, ..troupe });
-        let follows_program =
-            (&self.command, &self.unit) != (&other.command, &other.unit) && ![self.fence, other.fence].contains(&Fence::Waived);
+        let plain = |spec: &Spec| {
+            spec.troupe.clone().map(|troupe| TroupeSpec {
+                max_log: None,
+                ..troupe
+            })
+        };
+        let follows_program = (&self.command, &self.unit) != (&other.command, &other.unit)
+            && ![self.fence, other.fence].contains(&Fence::Waived);
         let keys = [
             ("command", true, self.command == other.command),
             ("unit", true, self.unit == other.unit),
@@ -274,12 +344,32 @@ impl Spec {
             ("keep", true, self.keep == other.keep),
             ("hold", true, self.hold == other.hold),
             // A running supervisor keeps its fence. One without checks has none to give up.
-            ("unfenced", [self.fence, other.fence].contains(&Fence::Checked), self.fence == other.fence || follows_program),
+            (
+                "unfenced",
+                [self.fence, other.fence].contains(&Fence::Checked),
+                self.fence == other.fence || follows_program,
+            ),
             ("check", false, self.check == other.check),
-            ("check_every", false, self.care.check_every == other.care.check_every),
-            ("check_timeout", false, self.care.check_timeout == other.care.check_timeout),
-            ("check_misses", false, self.care.check_misses == other.care.check_misses),
-            ("before_start", false, self.care.before_start == other.care.before_start),
+            (
+                "check_every",
+                false,
+                self.care.check_every == other.care.check_every,
+            ),
+            (
+                "check_timeout",
+                false,
+                self.care.check_timeout == other.care.check_timeout,
+            ),
+            (
+                "check_misses",
+                false,
+                self.care.check_misses == other.care.check_misses,
+            ),
+            (
+                "before_start",
+                false,
+                self.care.before_start == other.care.before_start,
+            ),
             ("stop", false, self.care.stop == other.care.stop),
             ("reload", false, self.care.reload == other.care.reload),
             ("apart", false, self.care.apart == other.care.apart),
@@ -293,7 +383,10 @@ impl Spec {
             ("max_log", false, self.max_log() == other.max_log()),
             ("max_memory", false, self.store == other.store),
         ];
-        keys.into_iter().filter(|(.., is_same)| !is_same).map(|(key, restarts, _)| (key, restarts)).collect()
+        keys.into_iter()
+            .filter(|(.., is_same)| !is_same)
+            .map(|(key, restarts, _)| (key, restarts))
+            .collect()
     }
 
     /// Whether the checkpoints of this description serve the other one.
@@ -312,18 +405,28 @@ impl Spec {
         if serde_json::to_vec(&self).map_or(true, |json| json.len() > BYTES_MAX) {
             return Err(Mistake::new(
                 "",
-                format!("the description exceeds {} KiB; put long commands into a script", BYTES_MAX >> 10),
+                format!(
+                    "the description exceeds {} KiB; put long commands into a script",
+                    BYTES_MAX >> 10
+                ),
             ));
         }
         if let Some(key) = self.unknown_key() {
-            return Err(Mistake::new("", format!("the daemon of this node does not know the option {key:?}; upgrade it first")));
+            return Err(Mistake::new(
+                "",
+                format!(
+                    "the daemon of this node does not know the option {key:?}; upgrade it first"
+                ),
+            ));
         }
         if self.store.is_none() && (self.troupe.is_none() || !self.command.is_empty()) {
             self.check_program()?;
         }
         self.check_listener()?;
         self.store.iter().try_for_each(|store| store.check(&self))?;
-        self.troupe.iter().try_for_each(|troupe| troupe.check(&self))?;
+        self.troupe
+            .iter()
+            .try_for_each(|troupe| troupe.check(&self))?;
         if self.is_kept() && self.command.is_empty() {
             return Err(Mistake::new(
                 if self.hold { "hold" } else { "keep" },
@@ -331,28 +434,54 @@ impl Spec {
             ));
         }
         if self.fence == Fence::Waived && (self.is_kept() || !self.has_program()) {
-            return Err(Mistake::new("unfenced", "--unfenced needs a command or a unit, and no checkpoints"));
+            return Err(Mistake::new(
+                "unfenced",
+                "--unfenced needs a command or a unit, and no checkpoints",
+            ));
         }
         if self.hold && self.ip.is_empty() {
-            return Err(Mistake::new("hold", "--hold needs an address; give the service one with --ip"));
+            return Err(Mistake::new(
+                "hold",
+                "--hold needs an address; give the service one with --ip",
+            ));
         }
         self.check_texts()?;
         self.check_care()?;
         if self.ip.len() > ADDRESSES_MAX {
-            return Err(Mistake::new("ip", format!("a service can have at most {ADDRESSES_MAX} addresses")));
+            return Err(Mistake::new(
+                "ip",
+                format!("a service can have at most {ADDRESSES_MAX} addresses"),
+            ));
         }
-        for (key, time) in [("start_time", self.start_time), ("stop_time", self.stop_time), ("keep", self.keep)] {
+        for (key, time) in [
+            ("start_time", self.start_time),
+            ("stop_time", self.stop_time),
+            ("keep", self.keep),
+        ] {
             if time.is_some_and(|time| time.is_zero() || time > TIME_MAX) {
-                return Err(Mistake::new(key, format!("the time of {key} must be above zero, and at most a day")));
+                return Err(Mistake::new(
+                    key,
+                    format!("the time of {key} must be above zero, and at most a day"),
+                ));
             }
         }
-        if let Some(unit) = self.unit.as_mut().filter(|unit| !unit.ends_with(".service")) {
+        if let Some(unit) = self
+            .unit
+            .as_mut()
+            .filter(|unit| !unit.ends_with(".service"))
+        {
             unit.push_str(".service");
         }
         for dir in self.dir.iter_mut().chain(&mut self.care.more_dirs) {
-            let steps: Vec<&str> = dir.split('/').filter(|step| !matches!(*step, "" | ".")).collect();
+            let steps: Vec<&str> = dir
+                .split('/')
+                .filter(|step| !matches!(*step, "" | "."))
+                .collect();
             if !dir.starts_with('/') || steps.contains(&"..") {
-                return Err(Mistake::new("dir", format!("write the directory {dir:?} as an absolute path, without '..'")));
+                return Err(Mistake::new(
+                    "dir",
+                    format!("write the directory {dir:?} as an absolute path, without '..'"),
+                ));
             }
             *dir = format!("/{}", steps.join("/"));
         }
@@ -362,18 +491,28 @@ impl Spec {
     fn check_program(&self) -> Result<(), Mistake> {
         let Some(unit) = &self.unit else {
             return match self.command.first() {
-                None if self.ip.is_empty() => Err(Mistake::new("", "a service needs a command, a unit or an address")),
-                Some(program) if program.is_empty() => Err(Mistake::new("command", "the name of the program is empty")),
+                None if self.ip.is_empty() => Err(Mistake::new(
+                    "",
+                    "a service needs a command, a unit or an address",
+                )),
+                Some(program) if program.is_empty() => {
+                    Err(Mistake::new("command", "the name of the program is empty"))
+                }
                 _ => Ok(()),
             };
         };
-        let other_kinds = [".socket", ".target", ".timer", ".mount", ".path", ".slice", ".scope"];
-        let is_plain = unit.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:@\\".contains(&byte));
+        let other_kinds = [
+            ".socket", ".target", ".timer", ".mount", ".path", ".slice", ".scope",
+        ];
+        let is_plain = unit
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:@\\".contains(&byte));
         let why = if !self.command.is_empty() {
             "a service has either a command or a unit".into()
         } else if self.user.is_some() {
             "a unit names its own user; leave the user out".into()
-        } else if !is_plain || !(1..=200).contains(&unit.len()) || unit.starts_with(['-', '.', '@']) {
+        } else if !is_plain || !(1..=200).contains(&unit.len()) || unit.starts_with(['-', '.', '@'])
+        {
             format!("{unit:?} is no name of a unit; 'systemctl list-unit-files' lists them")
         } else if other_kinds.iter().any(|kind| unit.ends_with(kind)) {
             format!("{unit} has no processes of its own; name a unit that ends in .service")
@@ -387,25 +526,53 @@ impl Spec {
 
     fn check_texts(&self) -> Result<(), Mistake> {
         let texts = self.command.iter().map(|word| ("command", word));
-        let texts = texts.chain(self.check.iter().map(|line| ("check", line))).chain(self.dirs().map(|dir| ("dir", dir)));
-        if let Some((key, _)) = texts.chain(self.env.values().map(|value| ("env", value))).find(|(_, text)| text.contains('\0')) {
+        let texts = texts
+            .chain(self.check.iter().map(|line| ("check", line)))
+            .chain(self.dirs().map(|dir| ("dir", dir)));
+        if let Some((key, _)) = texts
+            .chain(self.env.values().map(|value| ("env", value)))
+            .find(|(_, text)| text.contains('\0'))
+        {
             return Err(Mistake::new(key, "no program can take the character NUL"));
         }
-        if self.check.as_ref().is_some_and(|line| line.trim().is_empty()) {
-            return Err(Mistake::new("check", "the check is empty; write a command, or leave the check out"));
+        if self
+            .check
+            .as_ref()
+            .is_some_and(|line| line.trim().is_empty())
+        {
+            return Err(Mistake::new(
+                "check",
+                "the check is empty; write a command, or leave the check out",
+            ));
         }
         let is_word = |text: &str, others: &[u8]| {
-            !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || others.contains(&byte))
+            !text.is_empty()
+                && text
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || others.contains(&byte))
         };
-        if let Some(key) = self.env.keys().find(|key| !is_word(key, b"_") || key.starts_with(|c: char| c.is_ascii_digit())) {
-            return Err(Mistake::new("env", format!("{key:?} is no name of a variable: use a-z A-Z 0-9 _")));
+        if let Some(key) = self
+            .env
+            .keys()
+            .find(|key| !is_word(key, b"_") || key.starts_with(|c: char| c.is_ascii_digit()))
+        {
+            return Err(Mistake::new(
+                "env",
+                format!("{key:?} is no name of a variable: use a-z A-Z 0-9 _"),
+            ));
         }
         if let Some(user) = self.user.as_ref().filter(|user| !is_word(user, b"-_.@$")) {
-            return Err(Mistake::new("user", format!("{user:?} is no name of a user")));
+            return Err(Mistake::new(
+                "user",
+                format!("{user:?} is no name of a user"),
+            ));
         }
         let is_selector = |text: &str| text.splitn(2, '=').all(|part| is_word(part, b"-_."));
         match self.on.iter().find(|selector| !is_selector(selector)) {
-            Some(text) => Err(Mistake::new("on", format!("{text:?} is neither the name of a node, nor KEY=VALUE"))),
+            Some(text) => Err(Mistake::new(
+                "on",
+                format!("{text:?} is neither the name of a node, nor KEY=VALUE"),
+            )),
             None => Ok(()),
         }
     }
@@ -417,10 +584,21 @@ mod tests {
 
     #[test]
     fn addresses_cannot_carry_commands() {
-        for text in ["10.0.0.1%eth0\nlink", "10.0.0.1%a b", "10.0.0.1%", "10.0.0.1/24", "0.0.0.0", "ff02::1", "host"] {
+        for text in [
+            "10.0.0.1%eth0\nlink",
+            "10.0.0.1%a b",
+            "10.0.0.1%",
+            "10.0.0.1/24",
+            "0.0.0.0",
+            "ff02::1",
+            "host",
+        ] {
             assert!(text.parse::<Address>().is_err(), "{text:?}");
         }
-        assert_eq!(" FD00::80%eth0".parse::<Address>().unwrap().to_string(), "fd00::80%eth0");
+        assert_eq!(
+            " FD00::80%eth0".parse::<Address>().unwrap().to_string(),
+            "fd00::80%eth0"
+        );
     }
 
     #[test]
@@ -432,30 +610,93 @@ mod tests {
 
     #[test]
     fn a_new_fence_needs_a_restart() {
-        let with = |fence| Spec { fence, ..Spec::default() };
-        assert_eq!(with(Fence::Waived).differences(&with(Fence::Checked)), [("unfenced", true)]);
-        assert_eq!(with(Fence::Unchecked).differences(&with(Fence::Waived)), [("unfenced", false)]);
+        let with = |fence| Spec {
+            fence,
+            ..Spec::default()
+        };
+        assert_eq!(
+            with(Fence::Waived).differences(&with(Fence::Checked)),
+            [("unfenced", true)]
+        );
+        assert_eq!(
+            with(Fence::Unchecked).differences(&with(Fence::Waived)),
+            [("unfenced", false)]
+        );
     }
 
     #[test]
     fn mistakes_name_their_key() {
-        let base = || Spec { command: vec!["true".into()], ..Spec::default() };
-        let unit = |name: &str| Spec { unit: Some(name.into()), ..Spec::default() };
+        let base = || Spec {
+            command: vec!["true".into()],
+            ..Spec::default()
+        };
+        let unit = |name: &str| Spec {
+            unit: Some(name.into()),
+            ..Spec::default()
+        };
         let wrong = [
             ("", Spec::default()),
-            ("", Spec { check: Some("x".repeat(BYTES_MAX)), ..base() }),
-            ("unit", Spec { unit: Some("a".into()), ..base() }),
+            (
+                "",
+                Spec {
+                    check: Some("x".repeat(BYTES_MAX)),
+                    ..base()
+                },
+            ),
+            (
+                "unit",
+                Spec {
+                    unit: Some("a".into()),
+                    ..base()
+                },
+            ),
             ("unit", unit("../a")),
             ("unit", unit("a.socket")),
-            ("dir", Spec { dir: Some("/a/../b".into()), ..base() }),
-            ("env", Spec { env: [("A\nB".into(), String::new())].into(), ..base() }),
-            ("on", Spec { on: vec!["rack=".into()], ..base() }),
-            ("stop_time", Spec { stop_time: Some(Duration::MAX), ..base() }),
+            (
+                "dir",
+                Spec {
+                    dir: Some("/a/../b".into()),
+                    ..base()
+                },
+            ),
+            (
+                "env",
+                Spec {
+                    env: [("A\nB".into(), String::new())].into(),
+                    ..base()
+                },
+            ),
+            (
+                "on",
+                Spec {
+                    on: vec!["rack=".into()],
+                    ..base()
+                },
+            ),
+            (
+                "stop_time",
+                Spec {
+                    stop_time: Some(Duration::MAX),
+                    ..base()
+                },
+            ),
         ];
         for (key, spec) in wrong {
-            assert_eq!(spec.clone().complete().map_err(|mistake| mistake.key), Err(key), "{spec:?}");
+            assert_eq!(
+                spec.clone().complete().map_err(|mistake| mistake.key),
+                Err(key),
+                "{spec:?}"
+            );
         }
-        let whole = Spec { dir: Some("//a/./b/".into()), ..unit("db@1") }.complete().unwrap();
-        assert_eq!((whole.unit.as_deref(), whole.dir.as_deref()), (Some("db@1.service"), Some("/a/b")));
+        let whole = Spec {
+            dir: Some("//a/./b/".into()),
+            ..unit("db@1")
+        }
+        .complete()
+        .unwrap();
+        assert_eq!(
+            (whole.unit.as_deref(), whole.dir.as_deref()),
+            (Some("db@1.service"), Some("/a/b"))
+        );
     }
 }

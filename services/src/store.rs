@@ -1,7 +1,9 @@
-//! Keeps the state of this layer in file systems of its own. The collector, the checks and `salvage` see ordinary files there.
+//! Keeps the state of this layer in file systems of its own. The collector, the checks and
+//! `salvage` see ordinary files there.
 //!
-//! Each value alternates between the files `KEY.a` and `KEY.b`. A rename cannot replace a value, because a node repeats it after a
-//! cut-off, when another node may own the value. A write asks its owner again before each commit.
+//! Each value alternates between the files `KEY.a` and `KEY.b`. A rename cannot replace a value,
+//! because a node repeats it after a cut-off, when another node may own the value. A write asks its
+//! owner again before each commit.
 //!
 //! Invariants:
 //! - A value has one writer at a time.
@@ -42,7 +44,11 @@ fn heading(sequence: u64, json: &[u8]) -> String {
     format!(
         "{sequence} {} {:.32}\n",
         json.len(),
-        blake3::Hasher::new().update(&sequence.to_le_bytes()).update(json).finalize().to_hex()
+        blake3::Hasher::new()
+            .update(&sequence.to_le_bytes())
+            .update(json)
+            .finalize()
+            .to_hex()
     )
 }
 
@@ -51,14 +57,26 @@ impl FileContents {
         let whole = || {
             let (first, rest) = bytes.split_at(bytes.iter().position(|byte| *byte == b'\n')? + 1);
             let mut numbers = std::str::from_utf8(first).ok()?.split(' ');
-            let (sequence, json) = (numbers.next()?.parse().ok()?, rest.get(..numbers.next()?.parse().ok()?)?);
-            (heading(sequence, json).as_bytes() == first).then(|| FileContents::Whole(sequence, json.to_vec()))
+            let (sequence, json) = (
+                numbers.next()?.parse().ok()?,
+                rest.get(..numbers.next()?.parse().ok()?)?,
+            );
+            (heading(sequence, json).as_bytes() == first)
+                .then(|| FileContents::Whole(sequence, json.to_vec()))
         };
-        whole().unwrap_or(if bytes.is_empty() { FileContents::Empty } else { FileContents::Torn })
+        whole().unwrap_or(if bytes.is_empty() {
+            FileContents::Empty
+        } else {
+            FileContents::Torn
+        })
     }
 
     fn sequence(&self) -> u64 {
-        if let FileContents::Whole(sequence, _) = self { *sequence } else { 0 }
+        if let FileContents::Whole(sequence, _) = self {
+            *sequence
+        } else {
+            0
+        }
     }
 }
 
@@ -71,21 +89,30 @@ pub(crate) fn exists(config: &Config) -> bool {
     config.fs_named(FS_NAME).is_some_and(|(_, fs)| fs.formatted)
 }
 
-/// Whether each part of the catalog's file system has a current copy within reach. Otherwise its calls wait.
+/// Whether each part of the catalog's file system has a current copy within reach. Otherwise its
+/// calls wait.
 pub(crate) fn is_within_reach(config: &Config) -> bool {
     require_within_reach(config).is_ok()
 }
 
 pub(crate) fn require_within_reach(config: &Config) -> Outcome<()> {
-    config.fs_named(FS_NAME).map_or(Ok(()), |(fs, _)| require_copies(config, fs))
+    config
+        .fs_named(FS_NAME)
+        .map_or(Ok(()), |(fs, _)| require_copies(config, fs))
 }
 
-/// Fails while a file system is out of reach. A write would stay in the cache, and count as lost if the daemon stopped.
+/// Fails while a file system is out of reach. A write would stay in the cache, and count as lost if
+/// the daemon stopped.
 pub(crate) fn require_copies(config: &Config, fs: FsId) -> Outcome<()> {
     let mut mirrors = config.mirrors.values().filter(|mirror| mirror.fs == fs);
     match config.filesystems.get(&fs) {
-        Some(fs) if !mirrors.all(|mirror| mirror.members.iter().any(|copy| config.is_current(copy))) => {
-            Err(Failure::new(format!("the nodes that have file system {} are down; see 'pulsar status'", fs.name)))
+        Some(fs)
+            if !mirrors.all(|mirror| mirror.members.iter().any(|copy| config.is_current(copy))) =>
+        {
+            Err(Failure::new(format!(
+                "the nodes that have file system {} are down; see 'pulsar status'",
+                fs.name
+            )))
         }
         _ => Ok(()),
     }
@@ -104,18 +131,27 @@ impl Store {
     pub(crate) async fn of(node: &Node, service: &Service) -> Outcome<Store> {
         match service.journals {
             None => Store::open(node).await,
-            Some(fs) if node.config().fs_named(JOURNALS_NAME).is_some_and(|(id, _)| id == fs) => {
+            Some(fs)
+                if node
+                    .config()
+                    .fs_named(JOURNALS_NAME)
+                    .is_some_and(|(id, _)| id == fs) =>
+            {
                 Store::named(node, JOURNALS_NAME).await
             }
-            Some(_) => {
-                Err(Failure::new(format!("its data was deleted with file system {JOURNALS_NAME}; remove it, and add it again")))
-            }
+            Some(_) => Err(Failure::new(format!(
+                "its data was deleted with file system {JOURNALS_NAME}; remove it, and add it again"
+            ))),
         }
     }
 
-    /// Like `of`, but waits for absent disks. Each failure would make the resource group's next owner wait longer.
+    /// Like `of`, but waits for absent disks. Each failure would make the resource group's next
+    /// owner wait longer.
     pub(crate) async fn wait_for(node: &Node, service: &Service) -> Outcome<Store> {
-        while service.journals.is_some_and(|fs| require_copies(&node.config(), fs).is_err()) {
+        while service
+            .journals
+            .is_some_and(|fs| require_copies(&node.config(), fs).is_err())
+        {
             tokio::time::sleep(LOOK).await;
         }
         Store::of(node, service).await
@@ -123,10 +159,15 @@ impl Store {
 
     pub(crate) async fn named(node: &Node, name: &'static str) -> Outcome<Store> {
         let config = node.config();
-        config.fs_named(name).map_or(Ok(()), |(fs, _)| require_copies(&config, fs))?;
+        config
+            .fs_named(name)
+            .map_or(Ok(()), |(fs, _)| require_copies(&config, fs))?;
         let (_, fs) = Box::pin(node.filesystem(name)).await?;
         // Readers would otherwise take the tokens from each other.
-        fs.keep_access_times(AccessTimes { policy: AccessPolicy::Never, not_directories: true });
+        fs.keep_access_times(AccessTimes {
+            policy: AccessPolicy::Never,
+            not_directories: true,
+        });
         // Nothing of an old owner may reach a file after this node's absence.
         let fs = fs.for_call(None);
         fs.call().inspect(|call| call.set_of_service());
@@ -137,7 +178,9 @@ impl Store {
     pub(crate) async fn get<T: DeserializeOwned>(&self, key: &str) -> Outcome<Option<T>> {
         let what = || format!("cannot read {key} in file system {FS_NAME}");
         match Box::pin(self.read_both(key)).await.context(what)? {
-            [FileContents::Torn, FileContents::Torn] => Err(Failure::new(format!("{}: it is damaged", what()))),
+            [FileContents::Torn, FileContents::Torn] => {
+                Err(Failure::new(format!("{}: it is damaged", what())))
+            }
             both => match both.into_iter().max_by_key(FileContents::sequence) {
                 Some(FileContents::Whole(_, json)) => serde_json::from_slice(&json).context(what),
                 _ => Ok(None),
@@ -146,9 +189,16 @@ impl Store {
     }
 
     /// Makes a value durable, as long as `allowed` holds.
-    pub(crate) async fn put(&self, key: &str, value: &impl Serialize, allowed: Allowed<'_>) -> Outcome<()> {
+    pub(crate) async fn put(
+        &self,
+        key: &str,
+        value: &impl Serialize,
+        allowed: Allowed<'_>,
+    ) -> Outcome<()> {
         let what = || format!("cannot write {key} in file system {FS_NAME}");
-        Box::pin(self.write(key, serde_json::to_vec(value).context(what)?, allowed)).await.context(what)
+        Box::pin(self.write(key, serde_json::to_vec(value).context(what)?, allowed))
+            .await
+            .context(what)
     }
 
     async fn write(&self, key: &str, json: Vec<u8>, allowed: Allowed<'_>) -> fs::Result<()> {
@@ -157,10 +207,26 @@ impl Store {
             // An earlier write may have been given up before its flush. Its loss concerns nobody.
             let _ = self.0.fsync(file, false).await;
         }
-        let [a, b] = self.read_both(key).await?.map(|contents| contents.sequence());
-        let (file, bytes) = (files[usize::from(a > b)], [heading(a.max(b) + 1, &json).as_bytes(), &json, b"\n"].concat());
-        let (_, written) =
-            self.0.write_with(file, At::Offset(0), Payload::new(0, &bytes), Terms { allowed, ..Terms::NONE }).await?;
+        let [a, b] = self
+            .read_both(key)
+            .await?
+            .map(|contents| contents.sequence());
+        let (file, bytes) = (
+            files[usize::from(a > b)],
+            [heading(a.max(b) + 1, &json).as_bytes(), &json, b"\n"].concat(),
+        );
+        let (_, written) = self
+            .0
+            .write_with(
+                file,
+                At::Offset(0),
+                Payload::new(0, &bytes),
+                Terms {
+                    allowed,
+                    ..Terms::NONE
+                },
+            )
+            .await?;
         if written < bytes.len() as u64 {
             return Err(FsError::NoSpace);
         }
@@ -173,7 +239,10 @@ impl Store {
 
     /// Finds or creates the two files of a key.
     pub(crate) async fn pair(&self, key: &str) -> fs::Result<[Ino; 2]> {
-        Ok([self.make(&format!("{key}.a")).await?, self.make(&format!("{key}.b")).await?])
+        Ok([
+            self.make(&format!("{key}.a")).await?,
+            self.make(&format!("{key}.b")).await?,
+        ])
     }
 
     /// Deletes the files of some keys. No later value may have one of these keys.
@@ -183,11 +252,14 @@ impl Store {
             names.push(entry.name);
             true
         };
-        fs.read_directory(fs.root(), 0, &mut note, fs::ops::Detail::Names).await?;
-        for name in names
-            .iter()
-            .filter(|name| str::from_utf8(name).ok().and_then(|name| name.rsplit_once('.')).is_some_and(|(key, _)| is_meant(key)))
-        {
+        fs.read_directory(fs.root(), 0, &mut note, fs::ops::Detail::Names)
+            .await?;
+        for name in names.iter().filter(|name| {
+            str::from_utf8(name)
+                .ok()
+                .and_then(|name| name.rsplit_once('.'))
+                .is_some_and(|(key, _)| is_meant(key))
+        }) {
             match fs.unlink(&Caller::default(), fs.root(), name).await {
                 Err(FsError::NotFound) => {}
                 removed => removed?,
@@ -200,7 +272,10 @@ impl Store {
         let (fs, name) = (&self.0, name.as_bytes());
         match fs.lookup(fs.root(), name).await {
             // Descriptions may hold passwords.
-            Err(FsError::NotFound) => fs.make(&Caller::default(), fs.root(), name, NewNode::File, 0o600).await,
+            Err(FsError::NotFound) => {
+                fs.make(&Caller::default(), fs.root(), name, NewNode::File, 0o600)
+                    .await
+            }
             found => found,
         }
         .map(|file| file.ino)
@@ -223,7 +298,15 @@ impl Store {
     }
 
     async fn read_one(&self, name: &str) -> fs::Result<FileContents> {
-        let read = async { self.0.read(self.0.lookup(self.0.root(), name.as_bytes()).await?.ino, 0, BYTES_MAX).await };
+        let read = async {
+            self.0
+                .read(
+                    self.0.lookup(self.0.root(), name.as_bytes()).await?.ino,
+                    0,
+                    BYTES_MAX,
+                )
+                .await
+        };
         match read.await {
             Ok(data) => Ok(FileContents::of(&data.contiguous())),
             Err(FsError::NotFound) => Ok(FileContents::Empty),
@@ -238,14 +321,20 @@ mod tests {
 
     #[test]
     fn only_whole_writes_count() {
-        let [old, new] =
-            [(1, &b"[1,2,3,4]"[..]), (3, b"[5]")].map(|(number, json)| [heading(number, json).as_bytes(), json].concat());
+        let [old, new] = [(1, &b"[1,2,3,4]"[..]), (3, b"[5]")]
+            .map(|(number, json)| [heading(number, json).as_bytes(), json].concat());
         for split in 0..=new.len() {
             let contents = FileContents::of(&[&new[..split], &old[split..]].concat());
-            let expected = [(0, FileContents::of(&old)), (new.len(), FileContents::Whole(3, b"[5]".into()))];
+            let expected = [
+                (0, FileContents::of(&old)),
+                (new.len(), FileContents::Whole(3, b"[5]".into())),
+            ];
             assert_eq!(
                 contents,
-                expected.into_iter().find(|(at, _)| *at == split).map_or(FileContents::Torn, |(_, contents)| contents),
+                expected
+                    .into_iter()
+                    .find(|(at, _)| *at == split)
+                    .map_or(FileContents::Torn, |(_, contents)| contents),
                 "{split}"
             );
         }

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - A node that rewrites a value keeps the keys that it does not know.
 //! - An unknown variant hides only the smallest part of a value that holds it.
-//! - A new key of a description is unset by default. A node starts no service that has set a key that it does not know.
+//! - A new key of a description is unset by default. A node starts no service that has set a key
+//!   that it does not know.
 
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -22,12 +23,18 @@ impl Unknown {
             Value::Object(pairs) => !pairs.is_empty(),
             _ => true,
         };
-        self.0.iter().filter(move |(_, value)| is_set(value)).map(|(key, _)| key.as_str())
+        self.0
+            .iter()
+            .filter(move |(_, value)| is_set(value))
+            .map(|(key, _)| key.as_str())
     }
 }
 
 /// Reads a variant, and takes `fallback` for one of a later version.
-pub(crate) fn or<'de, T: DeserializeOwned, D: Deserializer<'de>>(from: D, fallback: T) -> Result<T, D::Error> {
+pub(crate) fn or<'de, T: DeserializeOwned, D: Deserializer<'de>>(
+    from: D,
+    fallback: T,
+) -> Result<T, D::Error> {
     Ok(T::deserialize(Value::deserialize(from)?).unwrap_or(fallback))
 }
 
@@ -46,11 +53,18 @@ fn readable(value: &Value, fits: &dyn Fn(Value) -> bool) -> Option<Value> {
         _ if fits(value.clone()) => return Some(value.clone()),
         Value::Object(pairs) => {
             let own = |(key, part): (&String, _)| {
-                Some((key.clone(), readable(part, &|part| fits(Value::from_iter([(key.clone(), part)])))?))
+                Some((
+                    key.clone(),
+                    readable(part, &|part| fits(Value::from_iter([(key.clone(), part)])))?,
+                ))
             };
             Value::Object(pairs.iter().filter_map(own).collect())
         }
-        Value::Array(items) => items.iter().filter(|item| fits(Value::Array(vec![(*item).clone()]))).cloned().collect(),
+        Value::Array(items) => items
+            .iter()
+            .filter(|item| fits(Value::Array(vec![(*item).clone()])))
+            .cloned()
+            .collect(),
         _ => return None,
     };
     fits(known.clone()).then_some(known)

@@ -1,6 +1,7 @@
 //! Helps an absent node to keep its changes and locks when it returns. Pure.
 //!
-//! It remembers what it has used (`history`), and for a minute it stays out of the absent node's way (`courtesy`).
+//! It remembers what it has used (`history`), and for a minute it stays out of the absent node's
+//! way (`courtesy`).
 //!
 //! Excludes: the absent node's own part (`shell::parking` and `shell::returning`).
 

@@ -3,12 +3,13 @@
 //! A file operation takes these steps:
 //! 1. `acquire` the tokens of the objects that it reads and changes.
 //! 2. `read` their blocks.
-//! 3. Build an [`Operation`]: new versions of blocks, each with the versions that it must come *after*.
+//! 3. Build an [`Operation`]: new versions of blocks, each with the versions that it must come
+//!    *after*.
 //! 4. `commit` the operation. This is atomic in memory, and never waits.
 //! 5. Drop the tokens.
 //!
-//! The disk writes the versions behind, in an order that respects every `after`. It does so within seconds, when another
-//! node wants a token, or when `flush` is called.
+//! The disk writes the versions behind, in an order that respects every `after`. It does so within
+//! seconds, when another node wants a token, or when `flush` is called.
 
 use bytes::Bytes;
 use cluster::config::{Life, Snapshots};
@@ -27,7 +28,8 @@ static ZERO_BLOCK: [u8; BLOCK_SIZE] = [0; BLOCK_SIZE];
 /// A block of zeros. All uses share its memory.
 pub const ZEROS: Block = Bytes::from_static(&ZERO_BLOCK);
 
-/// Fewer consecutive blocks move one by one. This bounds the number of runs, and the buffers that small writes keep alive.
+/// Fewer consecutive blocks move one by one. This bounds the number of runs, and the buffers that
+/// small writes keep alive.
 pub const RUN_MIN: u32 = 16;
 /// Maximum number of blocks in a run of file data: 1 MiB.
 pub const RUN_MAX: u32 = 256;
@@ -35,13 +37,16 @@ pub const RUN_MAX: u32 = 256;
 /// An object that a token protects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectId {
-    /// An inode (packed block number) with everything that it owns: attributes, data, entries, extended attributes.
+    /// An inode (packed block number) with everything that it owns: attributes, data, entries,
+    /// extended attributes.
     Inode(u64),
     /// An allocation region: its mirror, and its number within the mirror.
     Region(u32, u32),
-    /// The right to move directories to other parents. Each file system has one. It is held exclusively during a move.
+    /// The right to move directories to other parents. Each file system has one. It is held
+    /// exclusively during a move.
     Rename(u32),
-    /// A task such as the collector or mkfs. Only one task with the same number runs in a file system at a time.
+    /// A task such as the collector or mkfs. Only one task with the same number runs in a file
+    /// system at a time.
     Task(u32, u32),
 }
 
@@ -63,7 +68,8 @@ pub enum DiskError {
     /// There is no free block.
     #[error("no space left on the file system")]
     NoSpace,
-    /// No free block can be reached, but unreachable or suspect mirrors may have some. The caller must retry later, without tokens.
+    /// No free block can be reached, but unreachable or suspect mirrors may have some. The caller
+    /// must retry later, without tokens.
     #[error("no space left in the reachable part of the file system")]
     OutOfReach,
     /// A block is damaged on all copies.
@@ -72,11 +78,12 @@ pub enum DiskError {
     /// A pointer leads outside the disk, or to an inode that no longer exists.
     #[error("block {0} does not exist")]
     NoSuchBlock(BlockNo),
-    /// The node was cut off, and the operation's tokens are gone. From a flush it means that unwritten data is lost.
+    /// The node was cut off, and the operation's tokens are gone. From a flush it means that
+    /// unwritten data is lost.
     #[error("this node was cut off from the cluster; data that it had not yet written is lost")]
     Lost,
-    /// A snapshot point is under way, or the snapshots have changed. The caller gets its operation back, and must prepare it
-    /// again.
+    /// A snapshot point is under way, or the snapshots have changed. The caller gets its operation
+    /// back, and must prepare it again.
     #[error("the snapshots have changed")]
     Outdated(Box<Operation>),
     /// The daemon is stopping.
@@ -96,7 +103,8 @@ pub struct Extent {
 impl Extent {
     /// The blocks, in order.
     pub fn blocks(self) -> impl Iterator<Item = BlockNo> {
-        (self.start.index..self.end().index).map(move |index| BlockNo::new(self.start.mirror, index))
+        (self.start.index..self.end().index)
+            .map(move |index| BlockNo::new(self.start.mirror, index))
     }
 
     /// The block after the last one.
@@ -110,10 +118,12 @@ impl Extent {
 pub struct Usage {
     /// Total number of blocks.
     pub blocks: u64,
-    /// Free blocks that can be allocated now, as far as this node knows. Its own allocations count as used even before
-    /// they are written. If no mirror can be reached, this is the last known value.
+    /// Free blocks that can be allocated now, as far as this node knows. Its own allocations count
+    /// as used even before they are written. If no mirror can be reached, this is the last known
+    /// value.
     pub free: u64,
-    /// Free blocks of unreachable mirrors, according to their last replies. 0 if no mirror can be reached.
+    /// Free blocks of unreachable mirrors, according to their last replies. 0 if no mirror can be
+    /// reached.
     pub free_away: u64,
     /// Whether some mirrors are unreachable.
     pub is_partial: bool,
@@ -137,8 +147,8 @@ pub struct WriteId(pub usize);
 pub enum After {
     /// An earlier write of the same operation.
     Write(WriteId),
-    /// A block's newest version at the time of `commit`, not counting this operation's. It imposes nothing if it is
-    /// already durable.
+    /// A block's newest version at the time of `commit`, not counting this operation's. It imposes
+    /// nothing if it is already durable.
     Block(BlockNo),
     /// All file data of an object that was written so far, including this operation's.
     DataOf(ObjectId),
@@ -160,7 +170,9 @@ impl Content {
     #[must_use]
     pub fn part(&self, first: u32, len: u32) -> Content {
         match self {
-            Content::Data(data) => Content::Data(data.slice(first as usize * BLOCK_SIZE..(first + len) as usize * BLOCK_SIZE)),
+            Content::Data(data) => Content::Data(
+                data.slice(first as usize * BLOCK_SIZE..(first + len) as usize * BLOCK_SIZE),
+            ),
             other => other.clone(),
         }
     }
@@ -175,10 +187,12 @@ pub enum WriteClass {
     FreshData,
     /// File data that replaces older data of the file.
     OverwrittenData,
-    /// A structure with a change that no program would miss after a crash. It causes no [`Upcalls::unsaved`], and no report of a loss.
+    /// A structure with a change that no program would miss after a crash. It causes no
+    /// [`Upcalls::unsaved`], and no report of a loss.
     Expendable,
-    /// An inode that an overwrite has given new times and a new version of its data. It is expendable, except for the first one
-    /// since this node got the token. Other nodes learn from that one that their pages are outdated.
+    /// An inode that an overwrite has given new times and a new version of its data. It is
+    /// expendable, except for the first one since this node got the token. Other nodes learn from
+    /// that one that their pages are outdated.
     Times,
 }
 
@@ -201,7 +215,8 @@ pub struct Write {
     pub block: BlockNo,
     /// Number of blocks from `block` on. File data covers at most [`RUN_MAX`], and a structure one.
     pub len: u32,
-    /// The object that owns the block. This write is flushed when that object is flushed, or when its token is given up.
+    /// The object that owns the block. This write is flushed when that object is flushed, or when
+    /// its token is given up.
     pub object: ObjectId,
     /// The new contents.
     pub content: Content,
@@ -209,29 +224,35 @@ pub struct Write {
     pub tag: Tag,
     /// How write-behind may treat this write.
     pub class: WriteClass,
-    /// Everything that must be durable before this write. A block's own earlier versions always come first.
+    /// Everything that must be durable before this write. A block's own earlier versions always
+    /// come first.
     pub after: Vec<After>,
 }
 
 impl Write {
     /// The blocks that the write covers.
     pub fn blocks(&self) -> impl Iterator<Item = BlockNo> + use<> {
-        Extent { start: self.block, len: self.len }.blocks()
+        Extent {
+            start: self.block,
+            len: self.len,
+        }
+        .blocks()
     }
 }
 
-/// The writes of a file operation, in order. `after` may name only earlier writes, so the whole graph is acyclic.
+/// The writes of a file operation, in order. `after` may name only earlier writes, so the whole
+/// graph is acyclic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operation {
     /// The writes. A block may occur more than once: a rename writes an entry's block twice.
     pub writes: Vec<Write>,
     /// The revision of the snapshots whose blocks the operation keeps.
     pub revision: u64,
-    /// Whether a service has made the change. Its successor may run by the time that this node returns from an absence. So the
-    /// node then drops the change, and all that is tied to it.
+    /// Whether a service has made the change. Its successor may run by the time that this node
+    /// returns from an absence. So the node then drops the change, and all that is tied to it.
     pub is_of_service: bool,
-    /// The objects in projects of which this node has a tenancy, each with its project. A node that has lost the tenancy drops
-    /// their changes when it returns.
+    /// The objects in projects of which this node has a tenancy, each with its project. A node that
+    /// has lost the tenancy drops their changes when it returns.
     pub tenanted: Vec<(ObjectId, u32)>,
 }
 
@@ -270,44 +291,51 @@ pub enum FlushTarget {
     All,
 }
 
-/// Calls from the disk to the file system. They come from tasks of the disk, and must return at once. They must never
-/// wait for the kernel's page or directory locks, for another node, or for a token.
+/// Calls from the disk to the file system. They come from tasks of the disk, and must return at
+/// once. They must never wait for the kernel's page or directory locks, for another node, or for a
+/// token.
 pub trait Upcalls: Send + Sync + 'static {
-    /// Another node wants the token. No operation of this node uses it any more, and none will before it is granted
-    /// again. The file system must invalidate what the kernel caches under this token. `keep` is the mode that stays;
-    /// `None` if the token goes completely.
+    /// Another node wants the token. No operation of this node uses it any more, and none will
+    /// before it is granted again. The file system must invalidate what the kernel caches under
+    /// this token. `keep` is the mode that stays; `None` if the token goes completely.
     ///
     /// Some cached state cannot be invalidated, and expires by itself.
     /// So the disk gives up the token only after the returned time.
     fn revoked(&self, object: ObjectId, keep: Option<Mode>) -> Duration;
 
-    /// All tokens are gone, because this node was declared dead. Only its return decides what becomes of the unwritten changes.
+    /// All tokens are gone, because this node was declared dead. Only its return decides what
+    /// becomes of the unwritten changes.
     fn reset(&self);
 
     /// An accepted loss has put older contents into some blocks, although no token has moved.
     fn reverted(&self) {}
 
-    /// Data of these objects that was written behind is lost. This call is for callers that must know at once. The disk
-    /// also remembers the loss until [`Disk::flush`] has reported it, once per object.
+    /// Data of these objects that was written behind is lost. This call is for callers that must
+    /// know at once. The disk also remembers the loss until [`Disk::flush`] has reported it, once
+    /// per object.
     fn lost(&self, objects: &[ObjectId]);
 
-    /// An object has changes that a crash would lose, or no longer has any. The disk holds its lock during this call.
+    /// An object has changes that a crash would lose, or no longer has any. The disk holds its lock
+    /// during this call.
     fn unsaved(&self, _object: ObjectId, _is_unsaved: bool) {}
 
     /// A commit has changed these objects. The disk calls this from `commit`, and holds its lock.
     fn committed(&self, _objects: &[ObjectId], _mark: CommitMark, _call: Option<&dyn Any>) {}
 
-    /// Whether a program would miss the unsaved changes of an object. If not, they are only upkeep, or the clean-up after durable
-    /// calls, and a node that returns drops them without a report. The disk holds its lock.
+    /// Whether a program would miss the unsaved changes of an object. If not, they are only upkeep,
+    /// or the clean-up after durable calls, and a node that returns drops them without a report.
+    /// The disk holds its lock.
     fn is_missed(&self, _object: ObjectId) -> bool {
         true
     }
 
-    /// The disk drops the unsaved changes of these objects. It holds its lock, and calls `unsaved` and `lost` afterwards.
+    /// The disk drops the unsaved changes of these objects. It holds its lock, and calls `unsaved`
+    /// and `lost` afterwards.
     fn undone(&self, _objects: &[ObjectId]) {}
 }
 
-/// The purpose of allocated blocks. The kinds are kept apart, so that none fragments the space of another.
+/// The purpose of allocated blocks. The kinds are kept apart, so that none fragments the space of
+/// another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Use {
     /// Inodes and other structures, allocated block by block.
@@ -318,7 +346,8 @@ pub enum Use {
     Scattered,
 }
 
-/// The place of a block in a *window*: [`RUN_MAX`] aligned blocks that hold an aligned MiB of one file.
+/// The place of a block in a *window*: [`RUN_MAX`] aligned blocks that hold an aligned MiB of one
+/// file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InWindow {
     /// The file has a window for this MiB, and this is the block.
@@ -327,7 +356,8 @@ pub enum InWindow {
     New(u32),
 }
 
-/// Tokens in use by an operation. After they are dropped they stay cached on the node, but can be revoked.
+/// Tokens in use by an operation. After they are dropped they stay cached on the node, but can be
+/// revoked.
 pub struct TokenSet {
     _guard: Box<dyn Send + Sync>,
 }
@@ -335,17 +365,21 @@ pub struct TokenSet {
 impl TokenSet {
     /// Wraps a value that releases the tokens when it is dropped.
     pub fn new(guard: impl Send + Sync + 'static) -> TokenSet {
-        TokenSet { _guard: Box::new(guard) }
+        TokenSet {
+            _guard: Box::new(guard),
+        }
     }
 }
 
-/// Durable blocks of file data to which no pointer leads yet. The disk frees them if this is dropped before `linked`.
+/// Durable blocks of file data to which no pointer leads yet. The disk frees them if this is
+/// dropped before `linked`.
 pub trait EarlyData: Send + Sync {
     /// The blocks, in the order of the data.
     fn extents(&self) -> &[Extent];
 
-    /// Whether a commit may point to the blocks. A snapshot point, a revert or the node's departure ends that. The caller must
-    /// ask under the file's token, and after it has prepared the operation for the snapshots.
+    /// Whether a commit may point to the blocks. A snapshot point, a revert or the node's departure
+    /// ends that. The caller must ask under the file's token, and after it has prepared the
+    /// operation for the snapshots.
     fn can_link(&self) -> bool;
 
     /// A commit has pointed to the blocks. The caller must still hold the file's token.
@@ -365,7 +399,8 @@ impl EarlyLockout for () {
     }
 }
 
-/// The kind of work that a handle of a disk serves. Some kinds are exempt from a rule that protects programs.
+/// The kind of work that a handle of a disk serves. Some kinds are exempt from a rule that protects
+/// programs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Purpose {
     /// All rules apply.
@@ -373,38 +408,46 @@ pub enum Purpose {
     Ordinary,
     /// Allocations use the suspect mirrors last, and so never wait for the end of a repair.
     Repair,
-    /// Reads continue without the node's lease, with the contents in memory. They may be outdated, so this is only for reports.
+    /// Reads continue without the node's lease, with the contents in memory. They may be outdated,
+    /// so this is only for reports.
     LastKnown,
-    /// The caller wants only names and attributes. That is no use of an object, unless the node has it open. So it costs an absent
-    /// node none of its changes.
+    /// The caller wants only names and attributes. That is no use of an object, unless the node has
+    /// it open. So it costs an absent node none of its changes.
     LookUp,
-    /// The caller visits many objects, and has time. It gets no token while an absent node may still return with changes.
+    /// The caller visits many objects, and has time. It gets no token while an absent node may
+    /// still return with changes.
     Upkeep,
 }
 
-/// The shared logical disk of one file system, seen from one node. Callers use it as a trait object, so that the compiler
-/// translates the file operations only once.
+/// The shared logical disk of one file system, seen from one node. Callers use it as a trait
+/// object, so that the compiler translates the file operations only once.
 pub trait Disk: Any + Send + Sync {
     /// Another handle of the same disk. Returns `None` if this disk treats all purposes alike.
     fn for_purpose(&self, _purpose: Purpose) -> Option<Arc<dyn Disk>> {
         None
     }
 
-    /// Gets all of the tokens, or none. `wants` may be in any order, and of duplicates the stronger one counts. Tokens
-    /// are taken in the order of `ObjectId`, so that there are no deadlocks.
+    /// Gets all of the tokens, or none. `wants` may be in any order, and of duplicates the stronger
+    /// one counts. Tokens are taken in the order of `ObjectId`, so that there are no deadlocks.
     ///
-    /// Within the node, each object has a readers-writer lock: an exclusive want also excludes other operations of this
-    /// node. Never call this while holding tokens.
+    /// Within the node, each object has a readers-writer lock: an exclusive want also excludes
+    /// other operations of this node. Never call this while holding tokens.
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>>;
 
-    /// Like `acquire`, for a caller that holds other tokens. That can break their order, so the wait ends after a moment. A
-    /// caller that gets `None` must drop its tokens before it waits again. The moment doubles with each of these `failures`, so that
-    /// operations also end on a slow network.
-    fn acquire_more<'a>(&'a self, wants: &'a [Want], _failures: u32) -> BoxFuture<'a, Option<TokenSet>> {
+    /// Like `acquire`, for a caller that holds other tokens. That can break their order, so the
+    /// wait ends after a moment. A caller that gets `None` must drop its tokens before it waits
+    /// again. The moment doubles with each of these `failures`, so that operations also end on a
+    /// slow network.
+    fn acquire_more<'a>(
+        &'a self,
+        wants: &'a [Want],
+        _failures: u32,
+    ) -> BoxFuture<'a, Option<TokenSet>> {
         Box::pin(async move { self.try_acquire(wants) })
     }
 
-    /// Whether another node waits for a token that this one holds. It then waits for each change of the object too.
+    /// Whether another node waits for a token that this one holds. It then waits for each change of
+    /// the object too.
     fn is_wanted(&self, _object: ObjectId) -> bool {
         false
     }
@@ -420,49 +463,76 @@ pub trait Disk: Any + Send + Sync {
         0
     }
 
-    /// Declares a new object: an inode in a block that `alloc` has just returned. Takes its token exclusively without
-    /// asking anyone, because no other node can know the object. Does not wait, and may be called while holding tokens.
+    /// Declares a new object: an inode in a block that `alloc` has just returned. Takes its token
+    /// exclusively without asking anyone, because no other node can know the object. Does not wait,
+    /// and may be called while holding tokens.
     fn adopt(&self, object: ObjectId) -> TokenSet;
 
-    /// Reads the newest version of a block, from the cache if it is there. The caller must hold the object's token.
-    /// Returns `Corrupt` if the block belongs to another object. Returns `NoSuchBlock` if the block is the object's own
-    /// one, and the object no longer exists.
+    /// Reads the newest version of a block, from the cache if it is there. The caller must hold the
+    /// object's token. Returns `Corrupt` if the block belongs to another object. Returns
+    /// `NoSuchBlock` if the block is the object's own one, and the object no longer exists.
     fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>>;
 
     /// Like `read`, but returns `None` if the block is not in memory.
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block>;
 
     /// Reads many blocks, in the order given. Blocks that are not cached are fetched in parallel.
-    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>>;
+    fn read_many<'a>(
+        &'a self,
+        object: ObjectId,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>>;
 
-    /// Starts to fetch blocks into the cache, many to a request, and returns at once. It skips objects whose tokens are elsewhere.
+    /// Starts to fetch blocks into the cache, many to a request, and returns at once. It skips
+    /// objects whose tokens are elsewhere.
     fn read_ahead(&self, _blocks: &[(ObjectId, BlockNo)]) {}
 
-    /// Reads many inodes into memory at once, if the disk needs no tokens for that. Later reads report any errors.
+    /// Reads many inodes into memory at once, if the disk needs no tokens for that. Later reads
+    /// report any errors.
     fn preload<'a>(&'a self, _inodes: &'a [BlockNo]) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
-    /// Allocates up to `count` contiguous blocks, but at least 1. They begin at `near` if it is free, otherwise close to
-    /// it, preferably in the same mirror. A large file changes its mirror every few MiB. Mirrors unreachable are not used. The
-    /// allocation becomes durable only when something is written to the blocks. Give unused blocks back with `unalloc`.
-    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>>;
+    /// Allocates up to `count` contiguous blocks, but at least 1. They begin at `near` if it is
+    /// free, otherwise close to it, preferably in the same mirror. A large file changes its mirror
+    /// every few MiB. Mirrors unreachable are not used. The allocation becomes durable only when
+    /// something is written to the blocks. Give unused blocks back with `unalloc`.
+    fn alloc(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>>;
 
-    /// Like `alloc`, but may also take the last blocks, which a file system with snapshots keeps for removals.
-    fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+    /// Like `alloc`, but may also take the last blocks, which a file system with snapshots keeps
+    /// for removals.
+    fn alloc_for_removal(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
         self.alloc(use_, near, count)
     }
 
     /// Like `alloc`, but returns `None` if that would involve another node or a wait.
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent>;
 
-    /// Allocates exactly `count` blocks in the mirror of an inode, at `near` if possible. A flush then takes one round trip for both.
-    /// Returns `None` if that does not pay, or would need a wait.
-    fn alloc_beside(&self, _use: Use, _inode: BlockNo, _near: BlockNo, _count: u32) -> Option<Extent> {
+    /// Allocates exactly `count` blocks in the mirror of an inode, at `near` if possible. A flush
+    /// then takes one round trip for both. Returns `None` if that does not pay, or would need a
+    /// wait.
+    fn alloc_beside(
+        &self,
+        _use: Use,
+        _inode: BlockNo,
+        _near: BlockNo,
+        _count: u32,
+    ) -> Option<Extent> {
         None
     }
 
-    /// Allocates up to `count` blocks of file data in a window. Returns `None` if there is no space for that.
+    /// Allocates up to `count` blocks of file data in a window. Returns `None` if there is no space
+    /// for that.
     fn alloc_in_window(&self, _place: InWindow, _count: u32) -> BoxFuture<'_, Option<Extent>> {
         Box::pin(async move { None })
     }
@@ -470,22 +540,30 @@ pub trait Disk: Any + Send + Sync {
     /// Releases allocated blocks that were never written.
     fn unalloc(&self, extent: Extent);
 
-    /// Writes file data to new blocks close to `near`, without the file's token, and waits until it is durable. `tag` is that of the
-    /// first block. Returns `None` if the caller should write it in an operation instead. Never call this while holding tokens.
-    fn send_early(&self, _near: BlockNo, _tag: Tag, _data: Bytes) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
+    /// Writes file data to new blocks close to `near`, without the file's token, and waits until it
+    /// is durable. `tag` is that of the first block. Returns `None` if the caller should write it
+    /// in an operation instead. Never call this while holding tokens.
+    fn send_early(
+        &self,
+        _near: BlockNo,
+        _tag: Tag,
+        _data: Bytes,
+    ) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
         Box::pin(async { None })
     }
 
-    /// Waits until all early data is linked or freed, and keeps new data out. Whoever judges data blocks by their tags needs that.
-    /// Call this before `acquire`, never while holding tokens.
+    /// Waits until all early data is linked or freed, and keeps new data out. Whoever judges data
+    /// blocks by their tags needs that. Call this before `acquire`, never while holding tokens.
     fn lock_out_early_data(&self) -> BoxFuture<'_, Result<Box<dyn EarlyLockout>, DiskError>> {
         Box::pin(async { Ok(Box::new(()) as Box<dyn EarlyLockout>) })
     }
 
-    /// Waits until there is space for more dirty data. Call this before `acquire`, never while holding tokens.
+    /// Waits until there is space for more dirty data. Call this before `acquire`, never while
+    /// holding tokens.
     fn admit(&self) -> BoxFuture<'_, Result<(), DiskError>>;
 
-    /// Like `admit`, for data of one file. A file that other nodes watch gets little space, because they wait for all of it.
+    /// Like `admit`, for data of one file. A file that other nodes watch gets little space, because
+    /// they wait for all of it.
     fn admit_to(&self, _object: ObjectId) -> BoxFuture<'_, Result<(), DiskError>> {
         self.admit()
     }
@@ -493,12 +571,13 @@ pub trait Disk: Any + Send + Sync {
     /// Starts all changes so far for the disks within a second, and returns at once.
     fn hasten(&self) {}
 
-    /// Applies an operation: from now on `read` returns its versions. This is atomic with respect to `flush` and
-    /// revocation. The caller must hold the tokens of all its objects exclusively. Fails if the node was cut off or is
-    /// stopping, and then applies nothing.
+    /// Applies an operation: from now on `read` returns its versions. This is atomic with respect
+    /// to `flush` and revocation. The caller must hold the tokens of all its objects exclusively.
+    /// Fails if the node was cut off or is stopping, and then applies nothing.
     ///
-    /// The disks refuse file data and frees for blocks of another owner, and refused data counts as lost. If only this node's
-    /// memory knows the other owner, the call fails with `Corrupt`. The caller must have read each structure that it overwrites.
+    /// The disks refuse file data and frees for blocks of another owner, and refused data counts as
+    /// lost. If only this node's memory knows the other owner, the call fails with `Corrupt`. The
+    /// caller must have read each structure that it overwrites.
     fn commit(&self, operation: Operation) -> Result<(), DiskError> {
         self.commit_for(operation, None)
     }
@@ -511,28 +590,34 @@ pub trait Disk: Any + Send + Sync {
         Arc::default()
     }
 
-    /// Whether a project has a tenant, even one that this node has yet to hear of. Returns `None` if no majority answers in time. The
-    /// caller may hold tokens.
+    /// Whether a project has a tenant, even one that this node has yet to hear of. Returns `None`
+    /// if no majority answers in time. The caller may hold tokens.
     fn has_tenant(&self, project: u32) -> BoxFuture<'_, Option<bool>> {
-        Box::pin(std::future::ready(Some(!self.snapshots().tenancies.of(project).is_empty())))
+        Box::pin(std::future::ready(Some(
+            !self.snapshots().tenancies.of(project).is_empty(),
+        )))
     }
 
-    /// Waits until a snapshot point that is under way has ended. The caller may hold tokens, because a snapshot point needs none.
+    /// Waits until a snapshot point that is under way has ended. The caller may hold tokens,
+    /// because a snapshot point needs none.
     fn until_snapshot_point(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 
-    /// The parts of a run that this node has not written since the last snapshot point, as far as it remembers.
+    /// The parts of a run that this node has not written since the last snapshot point, as far as
+    /// it remembers.
     fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
         vec![blocks]
     }
 
-    /// Whether this node has the exclusive token, and another one has recently had to wait for its changes to the object.
+    /// Whether this node has the exclusive token, and another one has recently had to wait for its
+    /// changes to the object.
     fn is_changed_in_turns(&self, _object: ObjectId) -> bool {
         false
     }
 
-    /// Whether an accepted loss has reverted some mirrors, and their repair has not ended. Pointers may be wrong until then.
+    /// Whether an accepted loss has reverted some mirrors, and their repair has not ended. Pointers
+    /// may be wrong until then.
     fn awaits_repair(&self) -> bool {
         false
     }
@@ -557,25 +642,34 @@ pub trait Disk: Any + Send + Sync {
         CommitMark::default()
     }
 
-    /// Makes targets durable on every in-sync copy, with everything that must come before them. Returns `Lost` if data of
-    /// the targets was lost since the last report.
+    /// Makes targets durable on every in-sync copy, with everything that must come before them.
+    /// Returns `Lost` if data of the targets was lost since the last report.
     fn flush<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>>;
 
-    /// Like `flush`, but does not count as a report of a loss. It is for callers that have not written the data: the collector,
-    /// other nodes, `sync(2)`. If something is lost in the meantime, it continues with the rest. Returns `Lost` if data of the
-    /// targets was lost, and that was not reported yet.
-    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>>;
+    /// Like `flush`, but does not count as a report of a loss. It is for callers that have not
+    /// written the data: the collector, other nodes, `sync(2)`. If something is lost in the
+    /// meantime, it continues with the rest. Returns `Lost` if data of the targets was lost, and
+    /// that was not reported yet.
+    fn flush_quietly<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>>;
 
-    /// Like `flush_quietly`, for a caller that holds tokens. It fails with `Lost` as soon as they are gone, because the node's return
-    /// waits for their users.
-    fn flush_under_tokens<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+    /// Like `flush_quietly`, for a caller that holds tokens. It fails with `Lost` as soon as they
+    /// are gone, because the node's return waits for their users.
+    fn flush_under_tokens<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
         self.flush_quietly(targets)
     }
 
-    /// Returns whether data of an object was lost since the last report. This does not count as a report.
+    /// Returns whether data of an object was lost since the last report. This does not count as a
+    /// report.
     fn has_loss(&self, object: ObjectId) -> bool;
 
-    /// A number that rises with each loss. Unlike a report, which one caller takes, it tells every caller.
+    /// A number that rises with each loss. Unlike a report, which one caller takes, it tells every
+    /// caller.
     fn loss_count(&self) -> u64 {
         0
     }
@@ -585,78 +679,105 @@ pub trait Disk: Any + Send + Sync {
         self.loss_count() != count
     }
 
-    /// Remembers a loss that the previous daemon knew, and has not reported. It causes no [`Upcalls::lost`].
+    /// Remembers a loss that the previous daemon knew, and has not reported. It causes no
+    /// [`Upcalls::lost`].
     fn restore_loss(&self, _object: ObjectId) {}
 
     /// Reports inodes that have lost changes outside this disk, as in a crashed daemon.
     fn inherit_losses(&self, _objects: &[ObjectId]) {}
 
-    /// Declares whether this node has the object open. The master learns this when the token is given up, so that
-    /// `open_elsewhere` is correct on the node that gets the token. The declaration holds until it is withdrawn.
-    /// If the node is cut off, the masters forget it. They learn it again when the cluster readmits the node, before
-    /// the node serves anything.
+    /// Declares whether this node has the object open. The master learns this when the token is
+    /// given up, so that `open_elsewhere` is correct on the node that gets the token. The
+    /// declaration holds until it is withdrawn. If the node is cut off, the masters forget it. They
+    /// learn it again when the cluster readmits the node, before the node serves anything.
     fn set_open(&self, object: ObjectId, open: bool);
 
-    /// Whether another node has the object open. `None` if that is not known yet, because a node has just joined or come
-    /// back. The caller must hold the object's token exclusively.
+    /// Whether another node has the object open. `None` if that is not known yet, because a node
+    /// has just joined or come back. The caller must hold the object's token exclusively.
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool>;
 
     /// Space of the file system. Returns within seconds, even if mirrors are unreachable.
     fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>>;
 
-    /// Makes the other nodes free their removed files, and waits a limited time for that. `alloc` does so by itself.
+    /// Makes the other nodes free their removed files, and waits a limited time for that. `alloc`
+    /// does so by itself.
     fn recall_frees(&self) -> BoxFuture<'_, Result<(), DiskError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Whether so many blocks are available. If they are not, it recalls the other nodes' frees while the free space grows.
+    /// Whether so many blocks are available. If they are not, it recalls the other nodes' frees
+    /// while the free space grows.
     fn has_space(&self, blocks: u64) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move { Ok(blocks <= self.usage().await?.available()) })
     }
 
-    /// Tags of blocks as they are on the disks, for the collector and the checker. See `mirror::Mirrors::tags`.
-    /// The blocks of a mirror that has gone back to the pool count as free.
+    /// Tags of blocks as they are on the disks, for the collector and the checker. See
+    /// `mirror::Mirrors::tags`. The blocks of a mirror that has gone back to the pool count as
+    /// free.
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>>;
 
     /// Like `tags`, with the counter of each version.
     fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
         Box::pin(async move {
-            Ok(self.stored(&Vec::from_iter(blocks.blocks())).await?.iter().map(|r| (r.tag, r.version.counter())).collect())
+            Ok(self
+                .stored(&Vec::from_iter(blocks.blocks()))
+                .await?
+                .iter()
+                .map(|r| (r.tag, r.version.counter()))
+                .collect())
         })
     }
 
     /// See `mirror::Mirrors::newer`.
     fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
         Box::pin(async move {
-            let size = self.mirrors().into_iter().find(|(mirror, _)| *mirror == first.mirror).map_or(0, |(_, size)| size);
-            let blocks = Extent { start: first, len: size.saturating_sub(first.index).min(mirror::REGION_BLOCKS) };
+            let size = self
+                .mirrors()
+                .into_iter()
+                .find(|(mirror, _)| *mirror == first.mirror)
+                .map_or(0, |(_, size)| size);
+            let blocks = Extent {
+                start: first,
+                len: size.saturating_sub(first.index).min(mirror::REGION_BLOCKS),
+            };
             let all = blocks.blocks().zip(self.dated_tags(blocks).await?);
             let newer = all.filter(|(_, (tag, own))| tag.kind.is_tracked() && *own > counter);
-            Ok(Newer { blocks: newer.map(|(block, (tag, _))| (block, tag)).collect(), next: blocks.end().index })
+            Ok(Newer {
+                blocks: newer.map(|(block, (tag, _))| (block, tag)).collect(),
+                next: blocks.end().index,
+            })
         })
     }
 
-    /// Skips blocks from `first` on that are certainly free on the disks, at most to the end of the mirror.
+    /// Skips blocks from `first` on that are certainly free on the disks, at most to the end of the
+    /// mirror.
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         Box::pin(async move { first })
     }
 
-    /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may have newer versions.
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>>;
+    /// Reads blocks with their tags as they are on the disks, past tokens and caches. Any node may
+    /// have newer versions.
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>>;
 
-    /// Brings outdated copies of blocks up to date, and returns whether all agreed. See `mirror::Mirrors::compare`.
+    /// Brings outdated copies of blocks up to date, and returns whether all agreed. See
+    /// `mirror::Mirrors::compare`.
     fn compare(&self, _blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move { Ok(true) })
     }
 
-    /// Drops the clean blocks of an object on all nodes, because they may come from an outdated copy. The caller must hold its
-    /// token exclusively.
+    /// Drops the clean blocks of an object on all nodes, because they may come from an outdated
+    /// copy. The caller must hold its token exclusively.
     fn distrust(&self, _object: ObjectId) {}
 
-    /// Gives up the token of an inode that has proved to be freed. No node can allocate its block while one has that token.
+    /// Gives up the token of an inode that has proved to be freed. No node can allocate its block
+    /// while one has that token.
     fn let_go(&self, _object: ObjectId) {}
 
-    /// The file system's mirrors, with their sizes in blocks. Block 0 of the first one is the superblock.
+    /// The file system's mirrors, with their sizes in blocks. Block 0 of the first one is the
+    /// superblock.
     fn mirrors(&self) -> Vec<(cluster::MirrorId, u32)>;
 
     /// The node's table of calls that wait, if it has one, and the file system of this disk.

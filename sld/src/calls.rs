@@ -1,7 +1,8 @@
-//! The calls that wait on this node, and what each of them waits for. The daemon looks for stalls among them.
+//! The calls that wait on this node, and what each of them waits for. The daemon looks for stalls
+//! among them.
 //!
-//! A call joins the table only when it has to wait. It names its cause anew in each poll, so a cause cannot outlive its wait.
-//! A wait that names no cause is in the table too.
+//! A call joins the table only when it has to wait. It names its cause anew in each poll, so a
+//! cause cannot outlive its wait. A wait that names no cause is in the table too.
 //!
 //! Excludes: time. The reader of the samples decides what has waited too long.
 
@@ -70,11 +71,20 @@ pub(super) fn step() {
 }
 
 /// Names the cause while the current call waits for a future.
-pub fn waiting_for<F: Future + Unpin>(cause: Cause, mut future: F) -> impl Future<Output = F::Output> {
+pub fn waiting_for<F: Future + Unpin>(
+    cause: Cause,
+    mut future: F,
+) -> impl Future<Output = F::Output> {
     poll_fn(move |context| {
         let polled = Pin::new(&mut future).poll(context);
         if polled.is_pending() {
-            trace(|trace| trace.cause = if trace.cause == Cause::Unnamed { cause } else { trace.cause });
+            trace(|trace| {
+                trace.cause = if trace.cause == Cause::Unnamed {
+                    cause
+                } else {
+                    trace.cause
+                }
+            });
         }
         polled
     })
@@ -83,11 +93,13 @@ pub fn waiting_for<F: Future + Unpin>(cause: Cause, mut future: F) -> impl Futur
 /// The calls of a node at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// The name, the file system and the state of each call that waits, by a number that is never reused.
+    /// The name, the file system and the state of each call that waits, by a number that is never
+    /// reused.
     pub waiting: BTreeMap<u64, (&'static str, Option<FsId>, Trace)>,
     /// Grows with each sample, unless a thread stays in [`Calls::on_thread`].
     pub thread_steps: u64,
-    /// When the oldest work began that has ended since the last sample: the commit of a write, or the start of a fetch.
+    /// When the oldest work began that has ended since the last sample: the commit of a write, or
+    /// the start of a fetch.
     pub oldest_done: Option<Instant>,
 }
 
@@ -96,7 +108,8 @@ pub struct Sample {
 pub struct Calls {
     now: Mutex<Sample>,
     numbers: AtomicU64,
-    /// Threads count themselves in the half that the parity of `phase` picks. So the other half can only empty.
+    /// Threads count themselves in the half that the parity of `phase` picks. So the other half can
+    /// only empty.
     threads: [AtomicU64; 2],
     phase: AtomicU64,
 }
@@ -120,7 +133,8 @@ impl Drop for Listed {
 }
 
 impl Calls {
-    /// Lists a call until it ends, or its caller drops it. A call without a file system holds up all of them.
+    /// Lists a call until it ends, or its caller drops it. A call without a file system holds up
+    /// all of them.
     pub fn watch<F: Future + Unpin>(
         self: &Arc<Self>,
         name: &'static str,
@@ -168,7 +182,11 @@ impl Calls {
             self.phase.store(next, Relaxed);
         }
         let mut now = self.now.lock();
-        Sample { waiting: now.waiting.clone(), thread_steps: self.phase.load(Relaxed), oldest_done: now.oldest_done.take() }
+        Sample {
+            waiting: now.waiting.clone(),
+            thread_steps: self.phase.load(Relaxed),
+            oldest_done: now.oldest_done.take(),
+        }
     }
 }
 
@@ -183,7 +201,14 @@ mod tests {
     #[tokio::test]
     async fn calls_show_their_innermost_cause() {
         let calls = Arc::new(Calls::default());
-        let traces = || calls.sample().waiting.into_values().map(|(.., trace)| trace).collect::<Vec<_>>();
+        let traces = || {
+            calls
+                .sample()
+                .waiting
+                .into_values()
+                .map(|(.., trace)| trace)
+                .collect::<Vec<_>>()
+        };
         let (flushed, flush) = oneshot::channel::<()>();
         let call = Box::pin(async {
             let _ = waiting_for(Cause::Space, pin!(waiting_for(Cause::Writes, flush))).await;
@@ -192,10 +217,22 @@ mod tests {
         });
         let task = tokio::spawn(calls.watch("write", None, call));
         yield_now().await;
-        assert_eq!(traces(), [Trace { cause: Cause::Writes, steps: 0 }]);
+        assert_eq!(
+            traces(),
+            [Trace {
+                cause: Cause::Writes,
+                steps: 0
+            }]
+        );
         drop(flushed);
         yield_now().await;
-        assert_eq!(traces(), [Trace { cause: Cause::Unnamed, steps: 1 }]);
+        assert_eq!(
+            traces(),
+            [Trace {
+                cause: Cause::Unnamed,
+                steps: 1
+            }]
+        );
         task.abort();
         let _ = task.await;
         assert_eq!(traces(), []);

@@ -1,7 +1,8 @@
 //! `sld`: the shared logical disk, one array of 4 KiB blocks that all nodes see coherently.
 //!
-//! It adds to `mirror`: tokens (leases on objects, with masters spread over the members), a coherent block cache,
-//! ordered write-behind, and allocation by leased regions. It knows objects and blocks, not what an inode is.
+//! It adds to `mirror`: tokens (leases on objects, with masters spread over the members), a
+//! coherent block cache, ordered write-behind, and allocation by leased regions. It knows objects
+//! and blocks, not what an inode is.
 
 pub mod absence;
 pub mod api;
@@ -13,14 +14,15 @@ pub mod testing;
 pub mod tokens;
 
 pub use api::{
-    After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow, Mode, ObjectId,
-    Operation, Purpose, RUN_MAX, RUN_MIN, TokenSet, Upcalls, Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
+    FlushTarget, InWindow, Mode, ObjectId, Operation, Purpose, RUN_MAX, RUN_MIN, TokenSet, Upcalls,
+    Usage, Use, Want, Write, WriteClass, WriteId, ZEROS,
 };
 pub use mirror::{BlockRead, Kind, Newer, Tag, Version};
 pub use shell::meters;
 pub use shell::{
-    Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk, Recall, ReleaseError, Return,
-    SavedLocks, Sld, Status, Witnesses,
+    Claim, Forfeit, Grant, Heed, LockUse, Locks, LostLocks, Notices, Options, Promise, PulsarDisk,
+    Recall, ReleaseError, Return, SavedLocks, Sld, Status, Witnesses,
 };
 
 #[cfg(test)]

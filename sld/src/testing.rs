@@ -1,17 +1,19 @@
-//! `MemoryDisk`: one node's shared logical disk in memory, without a cluster. It is for tests of the file system alone,
-//! and for making an image of a file system.
+//! `MemoryDisk`: one node's shared logical disk in memory, without a cluster. It is for tests of
+//! the file system alone, and for making an image of a file system.
 //!
-//! Everything is durable at once, and tokens are a fair readers-writer lock per object. Blocks are handed out by the same
-//! allocator as on a real disk.
+//! Everything is durable at once, and tokens are a fair readers-writer lock per object. Blocks are
+//! handed out by the same allocator as on a real disk.
 //!
-//! A disk can record the operations that were committed to it ([`MemoryDisk::record`]). A test can then enumerate the
-//! states that a crash could leave, and make a disk from each of them ([`MemoryDisk::from_image`]).
+//! A disk can record the operations that were committed to it ([`MemoryDisk::record`]). A test can
+//! then enumerate the states that a crash could leave, and make a disk from each of them
+//! ([`MemoryDisk::from_image`]).
 //!
 //! Excludes: other nodes, the order of writes, the cost of anything.
 
 use crate::api::{
-    After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, Mode, ObjectId, Operation,
-    TokenSet, Upcalls, Usage, Use, Want, Write, WriteId, ZEROS,
+    After, Block, CommitMark, Content, Disk, DiskError, EarlyData, EarlyLockout, Extent,
+    FlushTarget, Mode, ObjectId, Operation, TokenSet, Upcalls, Usage, Use, Want, Write, WriteId,
+    ZEROS,
 };
 use crate::blocks::allocator::{Allocator, Outcome, floor_of, has_floor};
 use crate::tokens::holder::Forgotten;
@@ -53,7 +55,8 @@ pub struct Timeline {
 impl Timeline {
     /// Gives a block the counter of a version that is written now.
     pub fn write(&mut self, block: BlockNo) {
-        self.counters.insert(block, u64::from(self.snapshots.made.0) + 1);
+        self.counters
+            .insert(block, u64::from(self.snapshots.made.0) + 1);
     }
 }
 
@@ -67,8 +70,8 @@ struct Shared {
 struct State {
     mirrors: VecMap<MirrorId, Space>,
     allocator: Allocator,
-    /// Blocks that were freed by recorded operations. A crash could undo that, so they are not allocated before the
-    /// recording ends.
+    /// Blocks that were freed by recorded operations. A crash could undo that, so they are not
+    /// allocated before the recording ends.
     leaving: Vec<BlockNo>,
     blocks: Image,
     open: BTreeSet<ObjectId>,
@@ -101,11 +104,17 @@ struct Space {
 impl Space {
     fn new(blocks: u32) -> Space {
         let words = blocks.div_ceil(64) as usize;
-        Space { blocks, used: vec![0; words], free: blocks }
+        Space {
+            blocks,
+            used: vec![0; words],
+            free: blocks,
+        }
     }
 
     fn is_used(&self, index: u32) -> bool {
-        self.used.get((index / 64) as usize).is_none_or(|w| w >> (index % 64) & 1 == 1)
+        self.used
+            .get((index / 64) as usize)
+            .is_none_or(|w| w >> (index % 64) & 1 == 1)
     }
 
     fn set(&mut self, index: u32, used: bool) {
@@ -155,19 +164,37 @@ impl State {
 
     /// Gives the allocator one more region, as if a node leased it.
     fn lease(&mut self, use_: Use, near: Option<BlockNo>) -> bool {
-        let regions = |s: &Space| (0..s.blocks.div_ceil(REGION_BLOCKS)).map(|r| s.region(r).1).collect();
-        let spaces: Vec<_> = self.mirrors.iter().map(|(id, s)| (*id, mirror::Space::of(s.blocks, regions(s)))).collect();
-        let candidates = self.allocator.candidates(&spaces, near.map(|n| n.mirror), |_| true);
-        let Some(id) = candidates.into_iter().find(|id| !self.allocator.is_leased(*id)) else { return false };
+        let regions = |s: &Space| {
+            (0..s.blocks.div_ceil(REGION_BLOCKS))
+                .map(|r| s.region(r).1)
+                .collect()
+        };
+        let spaces: Vec<_> = self
+            .mirrors
+            .iter()
+            .map(|(id, s)| (*id, mirror::Space::of(s.blocks, regions(s))))
+            .collect();
+        let candidates = self
+            .allocator
+            .candidates(&spaces, near.map(|n| n.mirror), |_| true);
+        let Some(id) = candidates
+            .into_iter()
+            .find(|id| !self.allocator.is_leased(*id))
+        else {
+            return false;
+        };
         let load = self.allocator.leased(id, use_, &[]);
-        self.mirrors.get(&id.0).is_some_and(|s| self.allocator.loaded(id, load, s.blocks, &s.region(id.1).0))
+        self.mirrors
+            .get(&id.0)
+            .is_some_and(|s| self.allocator.loaded(id, load, s.blocks, &s.region(id.1).0))
     }
 
     /// Makes freed blocks available again. Returns whether there were any.
     fn come_back(&mut self) -> bool {
         let blocks = std::mem::take(&mut self.leaving);
         for block in &blocks {
-            self.allocator.freed(*block, Forgotten::Dropped, &mut Outcome::default());
+            self.allocator
+                .freed(*block, Forgotten::Dropped, &mut Outcome::default());
         }
         !blocks.is_empty()
     }
@@ -196,20 +223,34 @@ impl MemoryDisk {
             state.mirrors.insert(MirrorId(number), Space::new(*blocks));
         }
         for (block, value) in image {
-            if let Some(space) = state.mirrors.get_mut(&block.mirror).filter(|s| block.index < s.blocks) {
+            if let Some(space) = state
+                .mirrors
+                .get_mut(&block.mirror)
+                .filter(|s| block.index < s.blocks)
+            {
                 space.set(block.index, true);
                 state.blocks.insert(block, value);
             }
         }
         let zeros = Bytes::from(vec![0; BLOCK_SIZE]);
-        let shared = Arc::new(Shared { state: Mutex::new(state), locks: Mutex::new(HashMap::new()), zeros });
-        MemoryDisk { shared, life: Life::default() }
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            locks: Mutex::new(HashMap::new()),
+            zeros,
+        });
+        MemoryDisk {
+            shared,
+            life: Life::default(),
+        }
     }
 
     /// The same disk for another node or incarnation.
     #[must_use]
     pub fn of(&self, life: Life) -> Self {
-        MemoryDisk { life, ..self.clone() }
+        MemoryDisk {
+            life,
+            ..self.clone()
+        }
     }
 
     /// The current contents of the disk.
@@ -281,7 +322,8 @@ impl MemoryDisk {
         state.loss_count += 1;
     }
 
-    /// Makes the next `count` commits fail, as if the node had been cut off after their operations began.
+    /// Makes the next `count` commits fail, as if the node had been cut off after their operations
+    /// began.
     pub fn refuse_commits(&self, count: u32) {
         self.shared.state.lock().refused = count;
     }
@@ -294,14 +336,19 @@ impl MemoryDisk {
     /// Replaces the contents of a block directly, to simulate damage.
     pub fn overwrite(&self, block: BlockNo, tag: Tag, data: Block) {
         let mut state = self.shared.state.lock();
-        if let Some(space) = state.mirrors.get_mut(&block.mirror).filter(|s| block.index < s.blocks) {
+        if let Some(space) = state
+            .mirrors
+            .get_mut(&block.mirror)
+            .filter(|s| block.index < s.blocks)
+        {
             space.set(block.index, true);
             state.allocator.known(block);
             state.blocks.insert(block, (tag, data));
         }
     }
 
-    /// Puts an old version of a block on the copy that reads use. Another copy keeps the current one.
+    /// Puts an old version of a block on the copy that reads use. Another copy keeps the current
+    /// one.
     pub fn set_back(&self, block: BlockNo, old: (Tag, Block)) {
         let mut state = self.shared.state.lock();
         if let Some(current) = state.blocks.insert(block, old) {
@@ -331,14 +378,24 @@ impl MemoryDisk {
 
     fn dated(&self, block: BlockNo) -> (Tag, u64) {
         let state = self.shared.state.lock();
-        (state.blocks.get(&block).map_or_else(Tag::default, |(tag, _)| *tag), *state.timeline.counters.get(&block).unwrap_or(&1))
+        (
+            state
+                .blocks
+                .get(&block)
+                .map_or_else(Tag::default, |(tag, _)| *tag),
+            *state.timeline.counters.get(&block).unwrap_or(&1),
+        )
     }
 
     /// As on a real disk, only its owner sees a snapshot's copy.
     fn block_for(&self, object: ObjectId, block: BlockNo) -> Result<Block, DiskError> {
         self.shared.state.lock().reads += 1;
         let (tag, _) = self.dated(block);
-        if tag.kind == mirror::Kind::Kept && object != ObjectId::Inode(tag.owner) { Ok(ZEROS) } else { self.block(block) }
+        if tag.kind == mirror::Kind::Kept && object != ObjectId::Inode(tag.owner) {
+            Ok(ZEROS)
+        } else {
+            self.block(block)
+        }
     }
 
     fn block(&self, block: BlockNo) -> Result<Block, DiskError> {
@@ -350,7 +407,10 @@ impl MemoryDisk {
         if state.damaged.contains(&block) {
             return Err(DiskError::Corrupt(block));
         }
-        Ok(state.blocks.get(&block).map_or_else(|| self.shared.zeros.clone(), |(_, data)| data.clone()))
+        Ok(state
+            .blocks
+            .get(&block)
+            .map_or_else(|| self.shared.zeros.clone(), |(_, data)| data.clone()))
     }
 }
 
@@ -362,10 +422,23 @@ fn in_single_blocks(operation: Operation) -> Operation {
             After::Write(id) => ids[id.0].iter().copied().map(After::Write).collect(),
             other => vec![*other],
         };
-        let write = Write { after: write.after.iter().flat_map(edges).collect(), ..write };
+        let write = Write {
+            after: write.after.iter().flat_map(edges).collect(),
+            ..write
+        };
         let single = |(block, n)| {
-            let content = if write.len == 1 { write.content.clone() } else { write.content.part(n, 1) };
-            split.push(Write { block, len: 1, content, tag: write.tag.nth(n), ..write.clone() })
+            let content = if write.len == 1 {
+                write.content.clone()
+            } else {
+                write.content.part(n, 1)
+            };
+            split.push(Write {
+                block,
+                len: 1,
+                content,
+                tag: write.tag.nth(n),
+                ..write.clone()
+            })
         };
         ids.push(write.blocks().zip(0..).map(single).collect());
     }
@@ -402,13 +475,15 @@ impl Disk for MemoryDisk {
     }
 
     fn adopt(&self, object: ObjectId) -> TokenSet {
-        // A stale name may still lead another operation here. That operation finds no live inode and changes nothing, so
-        // the new object can get a new lock.
+        // A stale name may still lead another operation here. That operation finds no live inode
+        // and changes nothing, so the new object can get a new lock.
         let lock = self.lock_of(object);
         let guard = lock.try_write_owned().unwrap_or_else(|_| {
             let fresh = Arc::new(RwLock::new(()));
             self.shared.locks.lock().insert(object, fresh.clone());
-            fresh.try_write_owned().unwrap_or_else(|_| unreachable!("nobody else knows the new lock"))
+            fresh
+                .try_write_owned()
+                .unwrap_or_else(|_| unreachable!("nobody else knows the new lock"))
         });
         TokenSet::new(guard)
     }
@@ -421,15 +496,29 @@ impl Disk for MemoryDisk {
         self.block_for(object, block).ok()
     }
 
-    fn read_many<'a>(&'a self, _object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+    fn read_many<'a>(
+        &'a self,
+        _object: ObjectId,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
         Box::pin(async move { blocks.iter().map(|block| self.block(*block)).collect() })
     }
 
-    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+    fn alloc(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
         Box::pin(async move { self.try_alloc(use_, near, count).ok_or(DiskError::NoSpace) })
     }
 
-    fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+    fn alloc_for_removal(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
         Box::pin(async move {
             let mut state = self.shared.state.lock();
             state.allocator.set_floor(false);
@@ -447,7 +536,10 @@ impl Disk for MemoryDisk {
     fn unalloc(&self, extent: Extent) {
         let mut state = self.shared.state.lock();
         for index in extent.start.index..extent.start.index.saturating_add(extent.len) {
-            if state.blocks.contains_key(&BlockNo::new(extent.start.mirror, index)) {
+            if state
+                .blocks
+                .contains_key(&BlockNo::new(extent.start.mirror, index))
+            {
                 continue;
             }
             if let Some(space) = state.mirrors.get_mut(&extent.start.mirror) {
@@ -457,7 +549,12 @@ impl Disk for MemoryDisk {
         state.allocator.unalloc(extent, &mut Outcome::default());
     }
 
-    fn send_early(&self, near: BlockNo, tag: Tag, data: Bytes) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
+    fn send_early(
+        &self,
+        near: BlockNo,
+        tag: Tag,
+        data: Bytes,
+    ) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
         Box::pin(self.send(near, tag, data))
     }
 
@@ -482,7 +579,11 @@ impl Disk for MemoryDisk {
         for (position, write) in operation.writes.iter().enumerate() {
             for after in &write.after {
                 if let After::Write(id) = after {
-                    assert!(id.0 < position, "write {position} comes after write {}, which is not earlier", id.0);
+                    assert!(
+                        id.0 < position,
+                        "write {position} comes after write {}, which is not earlier",
+                        id.0
+                    );
                 }
             }
             state.damaged.remove(&write.block);
@@ -496,9 +597,23 @@ impl Disk for MemoryDisk {
             };
             match &write.content {
                 content @ (Content::Data(_) | Content::Zeros) => {
-                    let data = if let Content::Data(data) = content { data } else { &ZEROS };
-                    assert_eq!(data.len(), BLOCK_SIZE, "a write of {} bytes to block {}", data.len(), write.block);
-                    assert!(write.tag.kind != mirror::Kind::Free, "a write to {} with a tag that says free", write.block);
+                    let data = if let Content::Data(data) = content {
+                        data
+                    } else {
+                        &ZEROS
+                    };
+                    assert_eq!(
+                        data.len(),
+                        BLOCK_SIZE,
+                        "a write of {} bytes to block {}",
+                        data.len(),
+                        write.block
+                    );
+                    assert!(
+                        write.tag.kind != mirror::Kind::Free,
+                        "a write to {} with a tag that says free",
+                        write.block
+                    );
                     assert!(
                         space.is_used(write.block.index) || !write.class.is_data(),
                         "a write to block {}, which is free",
@@ -508,11 +623,17 @@ impl Disk for MemoryDisk {
                         space.set(write.block.index, true);
                         state.allocator.known(write.block);
                     }
-                    state.allocator.durable(write.block, &mut Outcome::default());
+                    state
+                        .allocator
+                        .durable(write.block, &mut Outcome::default());
                     state.blocks.insert(write.block, (write.tag, data.clone()));
                 }
                 Content::Free => {
-                    assert!(space.is_used(write.block.index), "block {} is freed twice", write.block);
+                    assert!(
+                        space.is_used(write.block.index),
+                        "block {} is freed twice",
+                        write.block
+                    );
                     space.set(write.block.index, false);
                     state.blocks.remove(&write.block);
                     state.allocator.leaves(write.block);
@@ -522,7 +643,8 @@ impl Disk for MemoryDisk {
         }
         state.commits += 1;
         if let Some(upcalls) = &state.upcalls {
-            let objects: BTreeSet<ObjectId> = operation.writes.iter().map(|write| write.object).collect();
+            let objects: BTreeSet<ObjectId> =
+                operation.writes.iter().map(|write| write.object).collect();
             upcalls.committed(&Vec::from_iter(objects), CommitMark(state.commits), call);
         }
         match &mut state.recorded {
@@ -536,18 +658,37 @@ impl Disk for MemoryDisk {
         Box::pin(async move {
             let mut state = self.shared.state.lock();
             let before = state.lost.len();
-            let whole =
-                |target: &FlushTarget| if let FlushTarget::Essentials(o) = target { FlushTarget::Object(*o) } else { *target };
-            state.lost.retain(|lost| !targets.iter().any(|target| whole(target) == *lost));
-            if state.lost.len() == before { Ok(()) } else { Err(DiskError::Lost) }
+            let whole = |target: &FlushTarget| {
+                if let FlushTarget::Essentials(o) = target {
+                    FlushTarget::Object(*o)
+                } else {
+                    *target
+                }
+            };
+            state
+                .lost
+                .retain(|lost| !targets.iter().any(|target| whole(target) == *lost));
+            if state.lost.len() == before {
+                Ok(())
+            } else {
+                Err(DiskError::Lost)
+            }
         })
     }
 
-    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+    fn flush_quietly<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
         Box::pin(async move {
             let state = self.shared.state.lock();
-            let concerns = |lost: &FlushTarget| targets.contains(lost) || targets.contains(&FlushTarget::All);
-            if state.lost.iter().any(concerns) { Err(DiskError::Lost) } else { Ok(()) }
+            let concerns =
+                |lost: &FlushTarget| targets.contains(lost) || targets.contains(&FlushTarget::All);
+            if state.lost.iter().any(concerns) {
+                Err(DiskError::Lost)
+            } else {
+                Ok(())
+            }
         })
     }
 
@@ -556,7 +697,11 @@ impl Disk for MemoryDisk {
     }
 
     fn has_loss(&self, object: ObjectId) -> bool {
-        self.shared.state.lock().lost.contains(&FlushTarget::Object(object))
+        self.shared
+            .state
+            .lock()
+            .lost
+            .contains(&FlushTarget::Object(object))
     }
 
     fn loss_count(&self) -> u64 {
@@ -580,20 +725,31 @@ impl Disk for MemoryDisk {
     fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {
         Box::pin(async move {
             let state = self.shared.state.lock();
-            Ok(state.mirrors.values().fold(Usage::default(), |sum, space| Usage {
-                blocks: sum.blocks + u64::from(space.blocks),
-                free: sum.free + u64::from(space.free),
-                for_removals: sum.for_removals
-                    + if has_floor(&state.timeline.snapshots) { floor_of(space.blocks.into()) } else { 0 },
-                ..sum
-            }))
+            Ok(state
+                .mirrors
+                .values()
+                .fold(Usage::default(), |sum, space| Usage {
+                    blocks: sum.blocks + u64::from(space.blocks),
+                    free: sum.free + u64::from(space.free),
+                    for_removals: sum.for_removals
+                        + if has_floor(&state.timeline.snapshots) {
+                            floor_of(space.blocks.into())
+                        } else {
+                            0
+                        },
+                    ..sum
+                }))
         })
     }
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
         Box::pin(async move {
             let state = self.shared.state.lock();
-            let Some(space) = state.mirrors.get(&first.mirror).filter(|s| first.index < s.blocks) else {
+            let Some(space) = state
+                .mirrors
+                .get(&first.mirror)
+                .filter(|s| first.index < s.blocks)
+            else {
                 return Err(DiskError::NoSuchBlock(first));
             };
             let end = first.index.saturating_add(count).min(space.blocks);
@@ -606,11 +762,18 @@ impl Disk for MemoryDisk {
         })
     }
 
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
         Box::pin(async move {
             let read = |block: &BlockNo| {
                 let (data, (tag, counter)) = (self.block(*block)?, self.dated(*block));
-                Ok(BlockRead { data, tag, version: Version(counter.into()) })
+                Ok(BlockRead {
+                    data,
+                    tag,
+                    version: Version(counter.into()),
+                })
             };
             blocks.iter().map(read).collect()
         })
@@ -639,14 +802,23 @@ impl Disk for MemoryDisk {
     fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move {
             let mut state = self.shared.state.lock();
-            let newer: Image = blocks.blocks().filter_map(|block| state.newer.remove_entry(&block)).collect();
+            let newer: Image = blocks
+                .blocks()
+                .filter_map(|block| state.newer.remove_entry(&block))
+                .collect();
             state.blocks.extend(newer.clone());
             Ok(newer.is_empty())
         })
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        self.shared.state.lock().mirrors.iter().map(|(id, space)| (*id, space.blocks)).collect()
+        self.shared
+            .state
+            .lock()
+            .mirrors
+            .iter()
+            .map(|(id, space)| (*id, space.blocks))
+            .collect()
     }
 
     fn set_upcalls(&self, upcalls: Arc<dyn Upcalls>) {
@@ -665,7 +837,12 @@ mod tests {
             len: 1,
             object: ObjectId::Inode(1),
             content: Content::Data(Bytes::from(vec![byte; BLOCK_SIZE])),
-            tag: Tag { kind: Kind::Data, owner: 1, offset: 0, birth: 1 },
+            tag: Tag {
+                kind: Kind::Data,
+                owner: 1,
+                offset: 0,
+                birth: 1,
+            },
             class: WriteClass::FreshData,
             after: Vec::new(),
         }
@@ -677,25 +854,60 @@ mod tests {
         let mut seen = BTreeSet::new();
         for _ in 0..128 {
             let extent = disk.alloc(Use::Meta, None, 1).await.unwrap();
-            assert!(seen.insert(extent.start), "{} was allocated twice", extent.start);
+            assert!(
+                seen.insert(extent.start),
+                "{} was allocated twice",
+                extent.start
+            );
         }
-        assert_eq!(disk.alloc(Use::Meta, None, 1).await, Err(DiskError::NoSpace));
+        assert_eq!(
+            disk.alloc(Use::Meta, None, 1).await,
+            Err(DiskError::NoSpace)
+        );
         let block = BlockNo::new(MirrorId(2), 7);
         let mut operation = Operation::new();
         operation.push(write(block, 9));
         disk.commit(operation).unwrap();
         assert_eq!(disk.read(ObjectId::Inode(1), block).await.unwrap()[17], 9);
-        assert_eq!(disk.tags(BlockNo::new(MirrorId(2), 0), 99).await.unwrap().iter().filter(|t| t.owner == 1).count(), 1);
+        assert_eq!(
+            disk.tags(BlockNo::new(MirrorId(2), 0), 99)
+                .await
+                .unwrap()
+                .iter()
+                .filter(|t| t.owner == 1)
+                .count(),
+            1
+        );
         let mut operation = Operation::new();
-        operation.push(Write { content: Content::Free, ..write(block, 0) });
+        operation.push(Write {
+            content: Content::Free,
+            ..write(block, 0)
+        });
         disk.commit(operation).unwrap();
         assert_eq!(disk.read(ObjectId::Inode(1), block).await.unwrap()[17], 0);
-        assert_eq!(disk.usage().await.unwrap(), Usage { blocks: 128, free: 1, ..Usage::default() });
-        assert_eq!(disk.alloc(Use::Data, Some(block), 4).await.unwrap(), Extent { start: block, len: 1 });
-        disk.unalloc(Extent { start: block, len: 1 });
+        assert_eq!(
+            disk.usage().await.unwrap(),
+            Usage {
+                blocks: 128,
+                free: 1,
+                ..Usage::default()
+            }
+        );
+        assert_eq!(
+            disk.alloc(Use::Data, Some(block), 4).await.unwrap(),
+            Extent {
+                start: block,
+                len: 1
+            }
+        );
+        disk.unalloc(Extent {
+            start: block,
+            len: 1,
+        });
         assert_eq!(disk.usage().await.unwrap().free, 1);
         assert_eq!(
-            disk.read(ObjectId::Inode(1), BlockNo::new(MirrorId(3), 0)).await,
+            disk.read(ObjectId::Inode(1), BlockNo::new(MirrorId(3), 0))
+                .await,
             Err(DiskError::NoSuchBlock(BlockNo::new(MirrorId(3), 0)))
         );
     }
@@ -704,15 +916,27 @@ mod tests {
     async fn tokens_exclude_each_other() {
         let disk = MemoryDisk::new(&[64]);
         let (a, b) = (ObjectId::Inode(1), ObjectId::Inode(2));
-        let held = disk.acquire(&[(b, Mode::Shared), (a, Mode::Shared), (a, Mode::Exclusive)]).await.unwrap();
+        let held = disk
+            .acquire(&[(b, Mode::Shared), (a, Mode::Shared), (a, Mode::Exclusive)])
+            .await
+            .unwrap();
         assert!(disk.try_acquire(&[(a, Mode::Shared)]).is_none());
         assert!(disk.try_acquire(&[(b, Mode::Exclusive)]).is_none());
         assert!(disk.try_acquire(&[(b, Mode::Shared)]).is_some());
         drop(held);
-        assert!(disk.try_acquire(&[(a, Mode::Exclusive), (b, Mode::Exclusive)]).is_some());
+        assert!(
+            disk.try_acquire(&[(a, Mode::Exclusive), (b, Mode::Exclusive)])
+                .is_some()
+        );
         let adopted = disk.adopt(ObjectId::Inode(3));
-        assert!(disk.try_acquire(&[(ObjectId::Inode(3), Mode::Shared)]).is_none());
+        assert!(
+            disk.try_acquire(&[(ObjectId::Inode(3), Mode::Shared)])
+                .is_none()
+        );
         drop(adopted);
-        assert!(disk.try_acquire(&[(ObjectId::Inode(3), Mode::Shared)]).is_some());
+        assert!(
+            disk.try_acquire(&[(ObjectId::Inode(3), Mode::Shared)])
+                .is_some()
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! Prints Raft logs of random commands, each with the state that the linked release reaches. `logs.sh` builds it.
+//! Prints Raft logs of random commands, each with the state that the linked release reaches.
+//! `logs.sh` builds it.
 //!
-//! The commands are JSON, so that this file compiles with every release. A release skips those that it does not know.
+//! The commands are JSON, so that this file compiles with every release. A release skips those that
+//! it does not know.
 
 use cluster::config::{Applied, Command, Config};
 use cluster::prng::Prng;
@@ -23,16 +25,31 @@ fn draw(rng: &mut Prng, config: &Config) -> Value {
     let (id, key, name, addr) = ([n; 16], [n; 32], format!("x{n}"), format!("x{n}:1"));
     let (epoch, often, copies) = (config.epoch, !rng.one_in(4), 1 + rng.below(3));
     let size = (!rng.one_in(8)).then(|| (1 + rng.below(40)) * REGION);
-    let Some((node, info)) = pick(rng, config.nodes.iter()).filter(|_| config.nodes.len() > 2) else {
+    let Some((node, info)) = pick(rng, config.nodes.iter()).filter(|_| config.nodes.len() > 2)
+    else {
         return json!({"NodeJoin": {"name": name, "addr": addr}});
     };
-    let up = json!({"NodeUp": {"node": node, "incarnation": info.incarnation.0 + 1, "addr": info.addr}});
+    let up =
+        json!({"NodeUp": {"node": node, "incarnation": info.incarnation.0 + 1, "addr": info.addr}});
     let add = json!({"DiskAdd": {"node": node, "uuid": id, "blocks": (50 + n) * REGION}});
-    let create = json!({"FsCreate": {"name": name, "uuid": id, "copies": copies.max(2), "blocks": size}});
-    let Some((disk, place)) = pick(rng, config.disks.iter()).filter(|_| config.disks.len() > 3) else { return add };
-    let Some((mirror, of)) = pick(rng, config.mirrors.iter()) else { return if often { up } else { create } };
-    let (fs, other, nodes) = (of.fs, pick(rng, config.disks.keys()), Vec::from_iter(config.nodes.keys()));
-    let (mirrors, base) = (config.filesystems[&fs].mirrors.len(), rng.below(200) * REGION);
+    let create =
+        json!({"FsCreate": {"name": name, "uuid": id, "copies": copies.max(2), "blocks": size}});
+    let Some((disk, place)) = pick(rng, config.disks.iter()).filter(|_| config.disks.len() > 3)
+    else {
+        return add;
+    };
+    let Some((mirror, of)) = pick(rng, config.mirrors.iter()) else {
+        return if often { up } else { create };
+    };
+    let (fs, other, nodes) = (
+        of.fs,
+        pick(rng, config.disks.keys()),
+        Vec::from_iter(config.nodes.keys()),
+    );
+    let (mirrors, base) = (
+        config.filesystems[&fs].mirrors.len(),
+        rng.below(200) * REGION,
+    );
     // Only later releases count growths beside the epoch.
     let revision = epoch.0 + rng.below(3);
     let steps = |step: Value| json!({"Steps": [revision, [step]]});
@@ -54,9 +71,13 @@ fn draw(rng: &mut Prng, config: &Config) -> Value {
         json!({"Repaired": [fs, epoch]}),
         json!({"Acknowledge": epoch}),
         json!({"Raise": [4 + n % 5, nodes]}),
-        steps(json!({"AddCopy": {"mirror": mirror, "disk": disk, "base": base, "from": often.then_some(of.members[0].disk)}})),
+        steps(
+            json!({"AddCopy": {"mirror": mirror, "disk": disk, "base": base, "from": often.then_some(of.members[0].disk)}}),
+        ),
         steps(json!({"DropCopy": [mirror, of.members[0].disk]})),
-        steps(json!({"AddMirror": {"fs": fs, "blocks": REGION, "areas": [[disk, base], [other, base]]}})),
+        steps(
+            json!({"AddMirror": {"fs": fs, "blocks": REGION, "areas": [[disk, base], [other, base]]}}),
+        ),
         json!({"Label": [node, "rack", name]}),
         json!({"SetSpread": [fs, often.then_some("rack")]}),
         json!({"SetReserve": [fs, n * REGION]}),
@@ -87,12 +108,17 @@ fn draw(rng: &mut Prng, config: &Config) -> Value {
         json!("Heal"),
         json!("HealNeediestFirst"),
     ];
-    let copies = config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (id, copy.disk)));
+    let copies = config
+        .mirrors
+        .iter()
+        .flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (id, copy.disk)));
     match rng.below(24) {
         0..3 => up,
         3..5 => json!({"NodesDown": {"nodes": [[node, info.incarnation]]}}),
         5 => json!({"Recovered": {"epoch": epoch}}),
-        6..8 => json!({"MembersSynced": {"copies": Vec::from_iter(copies.filter(|_| !rng.one_in(4))), "epoch": epoch}}),
+        6..8 => {
+            json!({"MembersSynced": {"copies": Vec::from_iter(copies.filter(|_| !rng.one_in(4))), "epoch": epoch}})
+        }
         8 => json!({"DiskFound": {"disk": disk}}),
         9 => json!({"DiskRestored": {"disk": disk}}),
         10 => json!({"DiskReplace": {"old": disk, "new": other}}),
@@ -104,22 +130,36 @@ fn draw(rng: &mut Prng, config: &Config) -> Value {
 
 /// The state as the release stores it in a snapshot.
 fn stored(config: &Config) -> Vec<u8> {
-    consensus::raft::bootstrap(config.clone(), NodeId(1)).snapshot.unwrap().machine
+    consensus::raft::bootstrap(config.clone(), NodeId(1))
+        .snapshot
+        .unwrap()
+        .machine
 }
 
 /// The first state, the entries, and the last state.
 fn log(seed: u64) -> (Vec<u8>, Vec<Vec<u8>>, Vec<u8>) {
     let (mut rng, mut config, mut entries) = (Prng::new(seed), Config::default(), Vec::new());
-    config.apply(&Command::Init { cluster: [1; 16], name: "stored".into() });
+    config.apply(&Command::Init {
+        cluster: [1; 16],
+        name: "stored".into(),
+    });
     let first = stored(&config);
     while entries.len() < ENTRIES {
-        let Ok(command) = serde_json::from_value::<Command>(draw(&mut rng, &config)) else { continue };
+        let Ok(command) = serde_json::from_value::<Command>(draw(&mut rng, &config)) else {
+            continue;
+        };
         let before = config.clone();
         let is_refused = matches!(config.apply(&command), Applied::Refused(_));
         // A command without an effect must stay so, but a few of them are enough.
         if config != before || rng.one_in(if is_refused { 6 } else { 12 }) {
             let done = entries.len() as u64;
-            let request = Request { origin: NodeId(1), life: Incarnation(1), number: done + 1, done, command };
+            let request = Request {
+                origin: NodeId(1),
+                life: Incarnation(1),
+                number: done + 1,
+                done,
+                command,
+            };
             entries.push(postcard::to_allocvec(&request).unwrap());
         }
     }
@@ -129,5 +169,7 @@ fn log(seed: u64) -> (Vec<u8>, Vec<Vec<u8>>, Vec<u8>) {
 fn main() {
     let count = std::env::args().nth(1).unwrap().parse().unwrap();
     let logs: Vec<_> = (1..=count).map(log).collect();
-    std::io::stdout().write_all(&postcard::to_allocvec(&logs).unwrap()).unwrap();
+    std::io::stdout()
+        .write_all(&postcard::to_allocvec(&logs).unwrap())
+        .unwrap();
 }

@@ -13,8 +13,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// How long a daemon may take until it answers. Replaying the logs of hard disks can take minutes. A daemon that cannot start
-/// exits by itself.
+/// How long a daemon may take until it answers. Replaying the logs of hard disks can take minutes.
+/// A daemon that cannot start exits by itself.
 const START_TIME_MAX: Duration = Duration::from_secs(300);
 /// How often the command polls a starting daemon.
 const STEP: Duration = Duration::from_millis(30);
@@ -48,13 +48,18 @@ fn follow_start(client: &Client, mut ended: impl FnMut() -> bool) -> Start {
 /// # Errors
 /// If it runs and does not answer.
 pub(crate) fn runs(settings: &Settings) -> Outcome<bool> {
-    let Some(process) = daemon_of(settings) else { return Ok(false) };
+    let Some(process) = daemon_of(settings) else {
+        return Ok(false);
+    };
     let client = Client::new(&settings.control);
     if !process.paused() {
         if client.try_call(Request::Ping, QUICK).is_ok() {
             return Ok(true);
         }
-        say!("waiting for pulsard (process {}), which is starting or ending", process.pid);
+        say!(
+            "waiting for pulsard (process {}), which is starting or ending",
+            process.pid
+        );
         match follow_start(&client, || !process.alive()) {
             Start::Answers => return Ok(true),
             Start::Ended => return Ok(false),
@@ -62,37 +67,71 @@ pub(crate) fn runs(settings: &Settings) -> Outcome<bool> {
         }
     }
     let (pid, log) = (process.pid, log_file(settings).display().to_string());
-    Err(Failure::new(format!("pulsard is running (process {pid}) but does not answer; see 'journalctl -u pulsard' or {log}")))
+    Err(Failure::new(format!(
+        "pulsard is running (process {pid}) but does not answer; see 'journalctl -u pulsard' or \
+         {log}"
+    )))
 }
 
-/// Starts a daemon detached from the terminal, and waits until it answers. No daemon may be running (see [`runs`]).
+/// Starts a daemon detached from the terminal, and waits until it answers. No daemon may be running
+/// (see [`runs`]).
 ///
 /// # Errors
 /// If the daemon exits, or does not answer in time. The error contains the end of its log.
 pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> Outcome<()> {
     let settings = Settings::load(config)?;
     // The path must be absolute, because the daemon starts in the root directory.
-    let config = std::path::absolute(config).context(|| format!("cannot resolve the path {}", config.display()))?;
+    let config = std::path::absolute(config)
+        .context(|| format!("cannot resolve the path {}", config.display()))?;
     let client = Client::new(&settings.control);
     let log = log_file(&settings);
-    let open = || std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&log);
+    let open = || {
+        std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&log)
+    };
     let before = std::fs::metadata(&log).map_or(0, |m| m.len());
     let output = open().context(|| format!("cannot write the log {}", log.display()))?;
-    let errors = output.try_clone().context(|| format!("cannot write the log {}", log.display()))?;
+    let errors = output
+        .try_clone()
+        .context(|| format!("cannot write the log {}", log.display()))?;
     let mut command = Command::new(exe);
-    command.arg("daemon").arg("--config").arg(config).arg("--detached");
+    command
+        .arg("daemon")
+        .arg("--config")
+        .arg(config)
+        .arg("--detached");
     if let Some(netns) = netns {
         command.arg("--in-netns").arg(netns);
     }
     // systemd meant this variable for the calling process, not for the daemon.
-    command.env_remove("NOTIFY_SOCKET").current_dir("/").stdin(Stdio::null()).stdout(output).stderr(errors);
-    let mut child = command.spawn().context(|| format!("cannot start {}", exe.display()))?;
+    command
+        .env_remove("NOTIFY_SOCKET")
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(output)
+        .stderr(errors);
+    let mut child = command
+        .spawn()
+        .context(|| format!("cannot start {}", exe.display()))?;
     let failed = |why: &str| {
         let text = std::fs::read(&log).unwrap_or_default();
-        let text = String::from_utf8_lossy(text.get(usize::try_from(before).unwrap_or(0)..).unwrap_or_default()).into_owned();
+        let text = String::from_utf8_lossy(
+            text.get(usize::try_from(before).unwrap_or(0)..)
+                .unwrap_or_default(),
+        )
+        .into_owned();
         let lines: Vec<&str> = text.lines().collect();
-        let tail = lines.get(lines.len().saturating_sub(12)..).unwrap_or_default().join("\n  ");
-        Failure::new(format!("pulsard {why}; its log, {}, ends:\n  {tail}", log.display()))
+        let tail = lines
+            .get(lines.len().saturating_sub(12)..)
+            .unwrap_or_default()
+            .join("\n  ");
+        Failure::new(format!(
+            "pulsard {why}; its log, {}, ends:\n  {tail}",
+            log.display()
+        ))
     };
     let mut status = None;
     let start = follow_start(&client, || {
@@ -101,7 +140,10 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
     });
     match start {
         Start::Answers => Ok(()),
-        Start::Ended => Err(failed(&format!("exited at once ({})", status.unwrap_or_default()))),
+        Start::Ended => Err(failed(&format!(
+            "exited at once ({})",
+            status.unwrap_or_default()
+        ))),
         Start::Late => {
             let _ = child.kill();
             let _ = child.wait();
@@ -110,8 +152,8 @@ pub(crate) fn start_daemon(exe: &Path, config: &Path, netns: Option<&Path>) -> O
     }
 }
 
-/// Stops a daemon cleanly, or kills it after a timeout. Also ends its supervisors, and the descriptor keepers of its mounts.
-/// Returns false if none was running.
+/// Stops a daemon cleanly, or kills it after a timeout. Also ends its supervisors, and the
+/// descriptor keepers of its mounts. Returns false if none was running.
 ///
 /// # Errors
 /// If the daemon cannot be killed, or the state directory takes no note of a loss.
@@ -123,21 +165,34 @@ pub(crate) fn stop_daemon(settings: &Settings, limit: Duration) -> Outcome<bool>
         eprintln!("warning: a process of a service survives SIGKILL; see 'dmesg'");
     }
     let stopped = stopped?;
-    noted.map(|()| stopped).context(|| format!("a crash has lost data, and {} takes no note of it", settings.state_dir.display()))
+    noted.map(|()| stopped).context(|| {
+        format!(
+            "a crash has lost data, and {} takes no note of it",
+            settings.state_dir.display()
+        )
+    })
 }
 
 fn end_daemon(settings: &Settings, limit: Duration) -> Outcome<bool> {
-    let Some(process) = daemon_of(settings) else { return Ok(false) };
+    let Some(process) = daemon_of(settings) else {
+        return Ok(false);
+    };
     process.signal(Signal::SIGTERM)?;
     process.signal(Signal::SIGCONT)?;
     let usual = limit.min(Duration::from_secs(20));
     if !process.wait_gone(usual) && usual < limit {
-        eprintln!("pulsard is still writing its data; this command waits for at most {} s", limit.as_secs());
+        eprintln!(
+            "pulsard is still writing its data; this command waits for at most {} s",
+            limit.as_secs()
+        );
     }
     if !process.wait_gone(limit - usual) {
         process.signal(Signal::SIGKILL)?;
         if !process.wait_gone(Duration::from_secs(10)) {
-            bail!("process {} does not exit, even after SIGKILL; see 'dmesg'", process.pid);
+            bail!(
+                "process {} does not exit, even after SIGKILL; see 'dmesg'",
+                process.pid
+            );
         }
     }
     Ok(true)

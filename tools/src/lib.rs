@@ -33,6 +33,7 @@ mod setup;
 mod show;
 mod unit;
 
-/// The daemon's allocator. One thread allocates blocks and another frees them, among millions of small, long-lived objects. That
-/// fragments the C library's heap badly: with a million files it takes twice the memory.
+/// The daemon's allocator. One thread allocates blocks and another frees them, among millions of
+/// small, long-lived objects. That fragments the C library's heap badly: with a million files it
+/// takes twice the memory.
 pub use mimalloc::MiMalloc as Allocator;

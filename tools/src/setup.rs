@@ -1,6 +1,7 @@
 //! Creates a node: its keys, the first configuration, its disks and its settings.
 //!
-//! Invariant: the node exists only after the last step. If an earlier step fails, the user can rerun the same command.
+//! Invariant: the node exists only after the last step. If an earlier step fails, the user can
+//! rerun the same command.
 
 use cluster::Timing;
 use consensus::shell::identity::{self, JoinToken};
@@ -32,7 +33,10 @@ pub(crate) fn timing(timings: Timings) -> Timing {
 
 /// A runtime for commands that need one.
 pub(crate) fn small_runtime() -> Outcome<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context(|| "cannot start".into())
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context(|| "cannot start".into())
 }
 
 /// A node under construction.
@@ -52,65 +56,113 @@ impl<'a> Making<'a> {
     pub(crate) fn begin(file: &'a Path, settings: Settings) -> Outcome<Making<'a>> {
         let dir = settings.state_dir.join(MAKING);
         let (place, shown) = (settings.state_dir.display(), file.display());
-        match state::identity(&settings.state_dir).map(|node| format!("node {} of cluster {}", node.name, node.cluster_name)) {
+        match state::identity(&settings.state_dir)
+            .map(|node| format!("node {} of cluster {}", node.name, node.cluster_name))
+        {
             Err(StateError::Empty(_)) => {}
             Ok(node) if file.exists() => bail!(
-                "this machine is already {node}; 'pulsar start' starts it. To make it a node of another cluster, stop pulsard and remove {shown} and {place}; the data that its disks hold for this cluster is then lost"
+                "this machine is already {node}; 'pulsar start' starts it. To make it a node of \
+                 another cluster, stop pulsard and remove {shown} and {place}; the data that its \
+                 disks hold for this cluster is then lost"
             ),
             Ok(node) => bail!(
-                "{place} holds the state of {node}, but its settings, {shown}, are missing. Restore them; or run 'pulsar node remove' on another node, remove {place}, and join again"
+                "{place} holds the state of {node}, but its settings, {shown}, are missing. \
+                 Restore them; or run 'pulsar node remove' on another node, remove {place}, and \
+                 join again"
             ),
             Err(e) => return Err(e).context(|| "cannot create a node".into()),
         }
         // A command that was killed in its last step has also left its settings.
-        let is_left = dir.exists() && Settings::load(file).is_ok_and(|left| left.state_dir == settings.state_dir);
+        let is_left = dir.exists()
+            && Settings::load(file).is_ok_and(|left| left.state_dir == settings.state_dir);
         if file.exists() && !is_left {
-            bail!("{shown} exists, but {place} holds no node. To make a new node, remove that file");
+            bail!(
+                "{shown} exists, but {place} holds no node. To make a new node, remove that file"
+            );
         }
         let labels = Labels::load(&dir);
         let left = dir.join("identity");
         if left.exists() {
             std::fs::remove_file(&left).context(|| format!("cannot remove {}", left.display()))?;
         }
-        Ok(Making { file, settings, dir, labels, disks: Vec::new() })
+        Ok(Making {
+            file,
+            settings,
+            dir,
+            labels,
+            disks: Vec::new(),
+        })
     }
 
     /// Checks a disk, and reserves its space if it is a file.
     pub(crate) async fn check_disk(&mut self, wanted: &Wanted, tell: &Tell) -> Outcome<()> {
-        if self.disks.iter().any(|disk| is_same(&disk.path, &wanted.path)) {
-            return Err(Failure::new(format!("disk {} is named twice", wanted.path.display())).code(EXIT_USAGE));
+        if self
+            .disks
+            .iter()
+            .any(|disk| is_same(&disk.path, &wanted.path))
+        {
+            return Err(
+                Failure::new(format!("disk {} is named twice", wanted.path.display()))
+                    .code(EXIT_USAGE),
+            );
         }
         backing::refuse_pulsar(&wanted.path).await?;
-        let judge = |label: &mirror::format::Label| if self.labels.has(&label.uuid) { Verdict::Unfinished } else { Verdict::Ask };
+        let judge = |label: &mirror::format::Label| {
+            if self.labels.has(&label.uuid) {
+                Verdict::Unfinished
+            } else {
+                Verdict::Ask
+            }
+        };
         self.disks.push(prepare::check(wanted, tell, judge).await?);
         Ok(())
     }
 
     /// Creates a cluster with this node as its first one. Returns a join token.
     pub(crate) fn init(&self, cluster: &str, timings: Timings) -> Outcome<String> {
-        let token = state::init(&self.dir, &self.settings.name, &self.settings.listen, cluster, timing(timings));
-        Ok(token.context(|| "cannot create the cluster".into())?.print())
+        let token = state::init(
+            &self.dir,
+            &self.settings.name,
+            &self.settings.listen,
+            cluster,
+            timing(timings),
+        );
+        Ok(token
+            .context(|| "cannot create the cluster".into())?
+            .print())
     }
 
     /// Joins the cluster that issued the token.
     pub(crate) async fn join(&self, token: &JoinToken) -> Outcome<()> {
-        let joined = joining::join(&self.dir, token, &self.settings.name, &self.settings.listen).await;
+        let joined =
+            joining::join(&self.dir, token, &self.settings.name, &self.settings.listen).await;
         joined.map(drop).context(|| "cannot join".into())
     }
 
     /// Formats the disks and moves everything into place. After that, the node exists.
     pub(crate) async fn finish(mut self, tell: &Tell) -> Outcome<Settings> {
-        let cluster = state::identity(&self.dir).context(|| "cannot read the new node's identity".into())?.cluster;
+        let cluster = state::identity(&self.dir)
+            .context(|| "cannot read the new node's identity".into())?
+            .cluster;
         for disk in &self.disks {
             let known = self.labels.of(&disk.path);
-            let uuid = known.map_or_else(identity::random, Ok).context(|| "cannot label a disk".into())?;
+            let uuid = known
+                .map_or_else(identity::random, Ok)
+                .context(|| "cannot label a disk".into())?;
             self.labels.set(&disk.path, uuid);
-            // This is saved before the disk is labelled. If the command fails, the next one knows that the label was left over.
+            // This is saved before the disk is labelled. If the command fails, the next one knows
+            // that the label was left over.
             self.labels.save(&self.dir)?;
             disk.label(cluster, uuid, tell).await?;
             say!("disk {} prepared, {}", disk.path.display(), disk.size());
         }
-        self.settings.disks = self.disks.iter().map(|disk| DiskSetting { path: disk.path.clone() }).collect();
+        self.settings.disks = self
+            .disks
+            .iter()
+            .map(|disk| DiskSetting {
+                path: disk.path.clone(),
+            })
+            .collect();
         let paths: Vec<&Path> = self.disks.iter().map(|disk| disk.path.as_path()).collect();
         self.labels.keep(&paths);
         self.labels.save(&self.settings.state_dir)?;
@@ -118,8 +170,8 @@ impl<'a> Making<'a> {
         for name in ["raft.redb", "identity"] {
             let place = self.settings.state_dir.join(name);
             let moved = std::fs::rename(self.dir.join(name), &place);
-            // Sync each step, so that their order survives a power failure. The identity comes last, because it completes the
-            // node.
+            // Sync each step, so that their order survives a power failure. The identity comes
+            // last, because it completes the node.
             let synced = moved.and_then(|()| File::open(&self.settings.state_dir)?.sync_all());
             synced.context(|| format!("cannot write {}", place.display()))?;
         }
@@ -129,40 +181,56 @@ impl<'a> Making<'a> {
     }
 }
 
-/// Returns the `address:port` of this node. The user may give nothing, a host, or both. `towards` is the address of a node
-/// that it must reach.
+/// Returns the `address:port` of this node. The user may give nothing, a host, or both. `towards`
+/// is the address of a node that it must reach.
 ///
 /// # Errors
 /// If this machine does not have the address, or the other nodes cannot reach it.
 pub(crate) fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -> Outcome<String> {
     let Some(text) = given else {
         let world = SocketAddr::from(([192, 0, 2, 1], 9));
-        let own = own_address(towards.unwrap_or(world)).or_else(|e| match local_addresses().as_slice() {
-            [only] => Ok(*only),
-            [] => Err(Failure::new(format!("cannot find this machine's address ({e}); give it with --listen"))),
-            several => {
-                let several: Vec<String> = several.iter().map(ToString::to_string).collect();
-                Err(Failure::new(format!("this machine has several addresses; choose one: --listen {}", several.join(" or "))))
-            }
-        });
+        let own =
+            own_address(towards.unwrap_or(world)).or_else(|e| match local_addresses().as_slice() {
+                [only] => Ok(*only),
+                [] => Err(Failure::new(format!(
+                    "cannot find this machine's address ({e}); give it with --listen"
+                ))),
+                several => {
+                    let several: Vec<String> = several.iter().map(ToString::to_string).collect();
+                    Err(Failure::new(format!(
+                        "this machine has several addresses; choose one: --listen {}",
+                        several.join(" or ")
+                    )))
+                }
+            });
         return Ok(SocketAddr::new(own?, PORT).to_string());
     };
-    let refuse = |why: String| Err(Failure::new(format!("--listen {text}: {why}")).code(EXIT_USAGE));
+    let refuse =
+        |why: String| Err(Failure::new(format!("--listen {text}: {why}")).code(EXIT_USAGE));
     let address = match daemon::address::resolve(text, PORT) {
         Ok(address) => address,
         Err(why) => return refuse(why),
     };
     if address.ip().is_unspecified() {
-        return refuse("give the address that the other nodes use for this machine; 'ip address' lists its addresses".into());
+        return refuse(
+            "give the address that the other nodes use for this machine; 'ip address' lists its \
+             addresses"
+                .into(),
+        );
     }
     // The cluster would keep a wrong address for good.
     if let Some(other) = towards {
         if !has_address(address.ip()) {
-            return refuse("this machine has no such address; 'ip address' lists its addresses".into());
+            return refuse(
+                "this machine has no such address; 'ip address' lists its addresses".into(),
+            );
         }
-        let differs = address.is_ipv4() != other.is_ipv4() || address.ip().is_loopback() != other.ip().is_loopback();
+        let differs = address.is_ipv4() != other.is_ipv4()
+            || address.ip().is_loopback() != other.ip().is_loopback();
         if differs {
-            return refuse(format!("the cluster's nodes, such as the one at {other}, cannot reach that address"));
+            return refuse(format!(
+                "the cluster's nodes, such as the one at {other}, cannot reach that address"
+            ));
         }
     }
     Ok(address.to_string())
@@ -170,19 +238,30 @@ pub(crate) fn listen_address(given: Option<&str>, towards: Option<SocketAddr>) -
 
 /// The address from which this machine would reach another one. Sends nothing.
 fn own_address(towards: SocketAddr) -> std::io::Result<IpAddr> {
-    let any: IpAddr = if towards.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if towards.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(towards)?;
     Ok(socket.local_addr()?.ip())
 }
 
-/// The addresses of this machine in the networks that it is connected to. This is for machines without a default route.
+/// The addresses of this machine in the networks that it is connected to. This is for machines
+/// without a default route.
 fn local_addresses() -> Vec<IpAddr> {
-    let routes = String::from_utf8_lossy(&std::fs::read("/proc/net/route").unwrap_or_default()).into_owned();
-    let networks = routes.lines().skip(1).filter_map(|line| u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok());
+    let routes =
+        String::from_utf8_lossy(&std::fs::read("/proc/net/route").unwrap_or_default()).into_owned();
+    let networks = routes
+        .lines()
+        .skip(1)
+        .filter_map(|line| u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok());
     // The kernel prints the bytes of an address as one number in this machine's byte order.
     let in_it = networks.map(|network| u32::from_be_bytes(network.to_ne_bytes()).wrapping_add(1));
-    let own: BTreeSet<IpAddr> = in_it.filter_map(|other| own_address((Ipv4Addr::from(other), 9).into()).ok()).collect();
+    let own: BTreeSet<IpAddr> = in_it
+        .filter_map(|other| own_address((Ipv4Addr::from(other), 9).into()).ok())
+        .collect();
     own.into_iter().collect()
 }
 

@@ -1,7 +1,8 @@
 //! Lets systemd start the daemon, on machines that run systemd.
 //!
-//! If systemd did not start the daemon, it does not restart it after a crash, or start it at the next boot. The unit could not
-//! start beside it either. So commands leave the start to systemd if it runs and has the unit.
+//! If systemd did not start the daemon, it does not restart it after a crash, or start it at the
+//! next boot. The unit could not start beside it either. So commands leave the start to systemd if
+//! it runs and has the unit.
 
 use crate::daemons;
 use daemon::settings::{CONFIG_FILE, Settings};
@@ -21,40 +22,70 @@ struct Systemd {
 
 impl Systemd {
     fn of_this_machine() -> Systemd {
-        Systemd { runs: "/run/systemd/system".into(), path: None }
+        Systemd {
+            runs: "/run/systemd/system".into(),
+            path: None,
+        }
     }
 
     fn systemctl(&self, args: &[&str]) -> std::io::Result<Output> {
         let mut command = Command::new("systemctl");
-        command.args(args).envs(self.path.iter().map(|path| ("PATH", path)));
+        command
+            .args(args)
+            .envs(self.path.iter().map(|path| ("PATH", path)));
         command.output()
     }
 
     /// Whether systemd is starting the unit, or will do so by itself.
     fn is_starting(&self, config: &Path) -> bool {
-        let is_coming =
-            |line: &str| line == "ActiveState=activating" || line.strip_prefix("Job=").is_some_and(|job| !job.is_empty());
+        let is_coming = |line: &str| {
+            line == "ActiveState=activating"
+                || line.strip_prefix("Job=").is_some_and(|job| !job.is_empty())
+        };
         let shown = || self.systemctl(&["show", "--property=ActiveState,Job", UNIT]);
         config == Path::new(CONFIG_FILE)
             && self.runs.exists()
-            && shown().is_ok_and(|shown| String::from_utf8_lossy(&shown.stdout).lines().any(is_coming))
+            && shown().is_ok_and(|shown| {
+                String::from_utf8_lossy(&shown.stdout)
+                    .lines()
+                    .any(is_coming)
+            })
     }
 
-    /// Starts the unit. With `enable`, systemd also starts it at each boot. Returns false if there is no unit for this daemon.
+    /// Starts the unit. With `enable`, systemd also starts it at each boot. Returns false if there
+    /// is no unit for this daemon.
     fn start(&self, config: &Path, enable: bool) -> Outcome<bool> {
-        let has_unit = || self.systemctl(&["cat", UNIT]).is_ok_and(|output| output.status.success());
+        let has_unit = || {
+            self.systemctl(&["cat", UNIT])
+                .is_ok_and(|output| output.status.success())
+        };
         if config != Path::new(CONFIG_FILE) || !self.runs.exists() || !has_unit() {
             return Ok(false);
         }
-        let args: &[&str] = if enable { &["enable", "--now", UNIT] } else { &["start", UNIT] };
-        // `systemctl` returns when the daemon is ready, and the daemon may wait for disks and an address.
-        say!("systemd is starting pulsard; if that takes long, 'journalctl -u pulsard' shows what it is waiting for");
-        let output = self.systemctl(args).context(|| "cannot run systemctl".into())?;
+        let args: &[&str] = if enable {
+            &["enable", "--now", UNIT]
+        } else {
+            &["start", UNIT]
+        };
+        // `systemctl` returns when the daemon is ready, and the daemon may wait for disks and an
+        // address.
+        say!(
+            "systemd is starting pulsard; if that takes long, 'journalctl -u pulsard' shows what \
+             it is waiting for"
+        );
+        let output = self
+            .systemctl(args)
+            .context(|| "cannot run systemctl".into())?;
         if output.status.success() {
             return Ok(true);
         }
-        let (command, why) = (args.join(" "), String::from_utf8_lossy(&output.stderr).trim().to_string());
-        Err(Failure::new(format!("'systemctl {command}' failed: {why}; for details, see 'journalctl -u pulsard'")))
+        let (command, why) = (
+            args.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim().to_string(),
+        );
+        Err(Failure::new(format!(
+            "'systemctl {command}' failed: {why}; for details, see 'journalctl -u pulsard'"
+        )))
     }
 }
 
@@ -63,8 +94,9 @@ pub(crate) fn is_starting(config: &Path) -> bool {
     Systemd::of_this_machine().is_starting(config)
 }
 
-/// Starts the daemon of this node. systemd starts it if it runs and has the unit. Otherwise the daemon starts in the
-/// background. With `enable`, systemd also starts it at each boot. Returns false if the daemon was already running.
+/// Starts the daemon of this node. systemd starts it if it runs and has the unit. Otherwise the
+/// daemon starts in the background. With `enable`, systemd also starts it at each boot. Returns
+/// false if the daemon was already running.
 pub(crate) fn start(config: &Path, netns: Option<&Path>, enable: bool) -> Outcome<bool> {
     // Without settings, systemd would start nothing and report success.
     if daemons::runs(&Settings::load(config)?)? {
@@ -87,35 +119,66 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fake = |script: &str| {
             let program = dir.path().join("systemctl");
-            std::fs::write(&program, format!("#!/bin/sh\necho \"$@\" >> {}/calls\n{script}\n", dir.path().display())).unwrap();
+            std::fs::write(
+                &program,
+                format!(
+                    "#!/bin/sh\necho \"$@\" >> {}/calls\n{script}\n",
+                    dir.path().display()
+                ),
+            )
+            .unwrap();
             std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
             let _ = std::fs::remove_file(dir.path().join("calls"));
         };
         let calls = || std::fs::read_to_string(dir.path().join("calls")).unwrap_or_default();
         let path = Some(format!("{}:/bin:/usr/bin", dir.path().display()).into());
-        let systemd = Systemd { runs: dir.path().into(), path };
+        let systemd = Systemd {
+            runs: dir.path().into(),
+            path,
+        };
         let config = Path::new(CONFIG_FILE);
 
         fake("exit 0");
         assert!(systemd.start(config, true).unwrap());
-        assert_eq!(calls(), "cat pulsard.service\nenable --now pulsard.service\n");
+        assert_eq!(
+            calls(),
+            "cat pulsard.service\nenable --now pulsard.service\n"
+        );
         assert!(systemd.start(config, false).unwrap());
         assert!(calls().ends_with("\nstart pulsard.service\n"));
 
         fake("[ $1 = cat ] || { echo no disk >&2; exit 1; }");
-        assert!(systemd.start(config, true).unwrap_err().message.contains("no disk"));
+        assert!(
+            systemd
+                .start(config, true)
+                .unwrap_err()
+                .message
+                .contains("no disk")
+        );
 
-        for (state, job, is_starting) in [("activating", "", true), ("inactive", "7", true), ("inactive", "", false)] {
+        for (state, job, is_starting) in [
+            ("activating", "", true),
+            ("inactive", "7", true),
+            ("inactive", "", false),
+        ] {
             fake(&format!("echo ActiveState={state}; echo Job={job}"));
             assert_eq!(systemd.is_starting(config), is_starting, "{state} {job}");
         }
 
-        // Without the unit, without systemd, and for another node on this machine, the command starts the daemon itself.
+        // Without the unit, without systemd, and for another node on this machine, the command
+        // starts the daemon itself.
         fake("exit 1");
         assert!(!systemd.start(config, true).unwrap());
         fake("exit 0");
         assert!(!systemd.start(Path::new("/srv/other.toml"), true).unwrap());
-        assert!(!Systemd { runs: dir.path().join("none"), ..systemd }.start(config, true).unwrap());
+        assert!(
+            !Systemd {
+                runs: dir.path().join("none"),
+                ..systemd
+            }
+            .start(config, true)
+            .unwrap()
+        );
         assert_eq!(calls(), "");
     }
 }

@@ -141,8 +141,16 @@ pub trait Daemon: Send + Sync {
     /// Reads a size such as `10G`, in the way of all commands.
     fn parse_size(&self, text: &str) -> Result<u64>;
 
-    /// Asks for a tenancy of a directory that has a quota. With `pid`, it also ends with that process.
-    fn take(&self, fs: &str, dir: u64, user: &str, access: Access, pid: Option<u32>) -> Result<Grant>;
+    /// Asks for a tenancy of a directory that has a quota. With `pid`, it also ends with that
+    /// process.
+    fn take(
+        &self,
+        fs: &str,
+        dir: u64,
+        user: &str,
+        access: Access,
+        pid: Option<u32>,
+    ) -> Result<Grant>;
     /// Takes a tenancy of no directory, which ends with this process.
     fn announce(&self, fs: &str, user: &str) -> Result<()>;
     /// Lifts the fence of a user who has lost a tenancy, and has taken it again.

@@ -1,4 +1,5 @@
-//! An open directory. Another node or a container may swap any name at any moment, so all work goes through descriptors.
+//! An open directory. Another node or a container may swap any name at any moment, so all work goes
+//! through descriptors.
 //!
 //! Invariant: no call follows a symbolic link, enters another mount, or leaves the directory.
 
@@ -32,12 +33,23 @@ impl AsFd for Dir {
 
 impl Dir {
     pub(crate) fn at(path: &Path) -> io::Result<Dir> {
-        Ok(Dir(fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?.into()))
+        Ok(Dir(fs::open(
+            path,
+            OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?
+        .into()))
     }
 
     pub(crate) fn open(&self, path: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
-        let path = Some(path.as_ref()).filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let mode = Mode::from_raw_mode(if flags.contains(OFlags::CREATE) { 0o600 } else { 0 });
+        let path = Some(path.as_ref())
+            .filter(|path| !path.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
+        let mode = Mode::from_raw_mode(if flags.contains(OFlags::CREATE) {
+            0o600
+        } else {
+            0
+        });
         let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         Ok(fs::openat2(self, path, flags | OFlags::CLOEXEC, mode, rules)?.into())
     }
@@ -58,7 +70,8 @@ impl Dir {
         self.enter(name)
     }
 
-    /// Makes a new file. After a loss, the mount would block the whole session of a descriptor that can read.
+    /// Makes a new file. After a loss, the mount would block the whole session of a descriptor that
+    /// can read.
     pub(crate) fn create(&self, name: impl AsRef<Path>) -> io::Result<File> {
         before_change();
         self.open(name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)
@@ -67,11 +80,18 @@ impl Dir {
     pub(crate) fn read(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         // A pipe in its place must not make the caller wait.
-        self.open(path, OFlags::NONBLOCK)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        self.open(path, OFlags::NONBLOCK)?
+            .take(FILE_BYTES_MAX)
+            .read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
-    pub(crate) fn rename(&self, from: impl AsRef<Path>, into: &Dir, to: impl AsRef<Path>) -> io::Result<()> {
+    pub(crate) fn rename(
+        &self,
+        from: impl AsRef<Path>,
+        into: &Dir,
+        to: impl AsRef<Path>,
+    ) -> io::Result<()> {
         before_change();
         #[cfg(test)]
         if crate::testing::IS_FULL.get() {
@@ -100,8 +120,11 @@ impl Dir {
 
     /// Reads the names piece by piece, because a directory can have millions.
     pub(crate) fn names(&self) -> io::Result<impl Iterator<Item = io::Result<OsString>> + use<>> {
-        let names = fs::Dir::read_from(self)?.map(|entry| Ok(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned()));
-        Ok(names.filter(|name: &io::Result<OsString>| !name.as_ref().is_ok_and(|name| name == "." || name == "..")))
+        let names = fs::Dir::read_from(self)?
+            .map(|entry| Ok(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned()));
+        Ok(names.filter(|name: &io::Result<OsString>| {
+            !name.as_ref().is_ok_and(|name| name == "." || name == "..")
+        }))
     }
 }
 

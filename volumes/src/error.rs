@@ -35,7 +35,10 @@ pub struct Error {
 impl Error {
     /// Makes an error of this kind.
     pub fn new(kind: Kind, message: impl Into<String>) -> Error {
-        Error { kind, message: message.into() }
+        Error {
+            kind,
+            message: message.into(),
+        }
     }
 }
 
@@ -61,10 +64,13 @@ impl<T, E: Into<io::Error>> Context<T> for std::result::Result<T, E> {
 
 fn explain(what: &str, error: &io::Error) -> Error {
     match Errno::from_io_error(error) {
-        Some(Errno::NOTCONN | Errno::CONNABORTED) => Error::new(Kind::Unavailable, format!("{what}: pulsard is not running")),
-        _ if error.kind() == io::ErrorKind::StorageFull => {
-            Error::new(Kind::Failed, format!("{what}: {error}; 'pulsar status' says how a full file system gets space"))
+        Some(Errno::NOTCONN | Errno::CONNABORTED) => {
+            Error::new(Kind::Unavailable, format!("{what}: pulsard is not running"))
         }
+        _ if error.kind() == io::ErrorKind::StorageFull => Error::new(
+            Kind::Failed,
+            format!("{what}: {error}; 'pulsar status' says how a full file system gets space"),
+        ),
         _ => Error::new(Kind::Failed, format!("{what}: {error}")),
     }
 }

@@ -1,11 +1,14 @@
-//! `volumes`: directories with a quota, and the driver that gives them to the containers of Docker and Kubernetes.
+//! `volumes`: directories with a quota, and the driver that gives them to the containers of Docker
+//! and Kubernetes.
 //!
 //! - `store` creates, clones, resizes and removes volumes.
 //! - `binds` gives them to the containers of this node, each with a tenancy.
 //! - `heal` binds again after a stop of the daemon, and restarts broken containers.
-//! - `serve` is the driver's process. It runs one part for each product: `docker` and [`kubernetes`].
+//! - `serve` is the driver's process. It runs one part for each product: `docker` and
+//!   [`kubernetes`].
 //!
-//! The crate works through a mount, with plain threads. It reaches the daemon only through [`Daemon`].
+//! The crate works through a mount, with plain threads. It reaches the daemon only through
+//! [`Daemon`].
 //!
 //! Invariant: the process may end at any moment, and its caller can then repeat the call.
 
@@ -25,7 +28,9 @@ mod store;
 mod testing;
 
 pub use binds::{Bind, is_bind_option};
-pub use daemon::{Access, Blocked, Broken, Daemon, Grant, PartReport, Report, Snapshot, Tenancy, Usage};
+pub use daemon::{
+    Access, Blocked, Broken, Daemon, Grant, PartReport, Report, Snapshot, Tenancy, Usage,
+};
 pub use error::{Context, Error, Kind, Result};
 pub use names::{FS_NAME, Handle, Name};
 pub use serve::{Part, serve};
@@ -50,7 +55,8 @@ pub struct Site {
     pub docker_socket: PathBuf,
     /// The kubelet's directory, if the node's settings name it.
     pub kubelet_dir: Option<PathBuf>,
-    /// Whether this is the machine's own node. A node of a local cluster must leave the machine's kubelet alone.
+    /// Whether this is the machine's own node. A node of a local cluster must leave the machine's
+    /// kubelet alone.
     pub owns_machine: bool,
 }
 
@@ -69,6 +75,11 @@ pub struct Volumes {
 impl Volumes {
     /// Touches nothing yet.
     pub fn new(daemon: Arc<dyn Daemon>, site: Site) -> Volumes {
-        Volumes { daemon, site, busy: Mutex::default(), has_trash: AtomicBool::new(false) }
+        Volumes {
+            daemon,
+            site,
+            busy: Mutex::default(),
+            has_trash: AtomicBool::new(false),
+        }
     }
 }

@@ -19,19 +19,32 @@ const NAME_BYTES_MAX: usize = 200;
 
 fn check(what: &str, text: &str, first: &str, others: &str) -> Result<String> {
     let is_in = |set: &str, letter: char| letter.is_ascii_alphanumeric() || set.contains(letter);
-    if text.len() <= NAME_BYTES_MAX && text.starts_with(|own| is_in(first, own)) && text.chars().all(|own| is_in(others, own)) {
+    if text.len() <= NAME_BYTES_MAX
+        && text.starts_with(|own| is_in(first, own))
+        && text.chars().all(|own| is_in(others, own))
+    {
         return Ok(text.into());
     }
     let shown = String::from_iter(text.chars().take(NAME_BYTES_MAX));
-    let rule = format!("use 1 to {NAME_BYTES_MAX} letters, digits and {others:?}, and begin with a letter or a digit");
-    Err(Error::new(Kind::Invalid, format!("{shown:?} cannot be the name of a {what}: {rule}")))
+    let rule = format!(
+        "use 1 to {NAME_BYTES_MAX} letters, digits and {others:?}, and begin with a letter or a \
+         digit"
+    );
+    Err(Error::new(
+        Kind::Invalid,
+        format!("{shown:?} cannot be the name of a {what}: {rule}"),
+    ))
 }
 
 /// 32 hexadecimal digits that stand for any text.
 pub(crate) fn digest(text: &[u8]) -> String {
     // FNV-1a, because all versions must get the same number.
     let step = |hash: u128, byte: &u8| (hash ^ u128::from(*byte)).wrapping_mul((1 << 88) + 0x13b);
-    format!("{:032x}", text.iter().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step))
+    format!(
+        "{:032x}",
+        text.iter()
+            .fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step)
+    )
 }
 
 fn fs_name(text: &str) -> Result<String> {
@@ -56,7 +69,10 @@ pub struct Name {
 impl Name {
     /// Checks both parts.
     pub fn new(fs: &str, name: &str) -> Result<Name> {
-        Ok(Name { fs: fs_name(fs)?, name: check("volume", name, "", "._-")? })
+        Ok(Name {
+            fs: fs_name(fs)?,
+            name: check("volume", name, "", "._-")?,
+        })
     }
 
     /// The name of its file system.
@@ -86,7 +102,11 @@ impl FromStr for Name {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.fs == FS_NAME { f.write_str(&self.name) } else { write!(f, "{}:{}", self.fs, self.name) }
+        if self.fs == FS_NAME {
+            f.write_str(&self.name)
+        } else {
+            write!(f, "{}:{}", self.fs, self.name)
+        }
     }
 }
 
@@ -131,13 +151,20 @@ impl Handle {
     pub(crate) fn at(&self, snapshot: &str) -> Handle {
         match self.clone() {
             Handle::Volume(name) | Handle::Past(name, _) => Handle::Past(name, snapshot.into()),
-            Handle::Directory { fs, path, .. } => Handle::Directory { fs, snapshot: Some(snapshot.into()), path },
+            Handle::Directory { fs, path, .. } => Handle::Directory {
+                fs,
+                snapshot: Some(snapshot.into()),
+                path,
+            },
         }
     }
 
     /// Its path below a mount of the file system.
     pub(crate) fn path(&self) -> PathBuf {
-        let root = self.snapshot().map(|snapshot| Path::new(SNAPSHOTS).join(snapshot)).unwrap_or_default();
+        let root = self
+            .snapshot()
+            .map(|snapshot| Path::new(SNAPSHOTS).join(snapshot))
+            .unwrap_or_default();
         match self {
             Handle::Volume(name) | Handle::Past(name, _) => root.join(name.data()),
             Handle::Directory { path, .. } => root.components().chain(path.components()).collect(),
@@ -152,15 +179,29 @@ impl FromStr for Handle {
         let Some((source, path)) = text.split_once(":/") else {
             let (name, snapshot) = with_snapshot(text)?;
             let name = name.parse()?;
-            return Ok(if let Some(snapshot) = snapshot { Handle::Past(name, snapshot) } else { Handle::Volume(name) });
+            return Ok(if let Some(snapshot) = snapshot {
+                Handle::Past(name, snapshot)
+            } else {
+                Handle::Volume(name)
+            });
         };
         let (fs, snapshot) = with_snapshot(source)?;
         let steps = path.split('/').filter(|step| !["", "."].contains(step));
-        if path.len() > 4000 || path.contains(char::is_control) || steps.clone().any(|step| step == "..") {
+        if path.len() > 4000
+            || path.contains(char::is_control)
+            || steps.clone().any(|step| step == "..")
+        {
             let shown = String::from_iter(text.chars().take(NAME_BYTES_MAX));
-            return Err(Error::new(Kind::Invalid, format!("{shown:?} names no directory: write a plain path, without '..'")));
+            return Err(Error::new(
+                Kind::Invalid,
+                format!("{shown:?} names no directory: write a plain path, without '..'"),
+            ));
         }
-        Ok(Handle::Directory { fs: fs_name(fs)?, snapshot, path: steps.collect() })
+        Ok(Handle::Directory {
+            fs: fs_name(fs)?,
+            snapshot,
+            path: steps.collect(),
+        })
     }
 }
 
@@ -169,8 +210,16 @@ impl fmt::Display for Handle {
         match self {
             Handle::Volume(name) => name.fmt(f),
             Handle::Past(name, snapshot) => write!(f, "{name}@{snapshot}"),
-            Handle::Directory { fs, snapshot: None, path } => write!(f, "{fs}:/{}", path.display()),
-            Handle::Directory { fs, snapshot: Some(snapshot), path } => write!(f, "{fs}@{snapshot}:/{}", path.display()),
+            Handle::Directory {
+                fs,
+                snapshot: None,
+                path,
+            } => write!(f, "{fs}:/{}", path.display()),
+            Handle::Directory {
+                fs,
+                snapshot: Some(snapshot),
+                path,
+            } => write!(f, "{fs}@{snapshot}:/{}", path.display()),
         }
     }
 }
@@ -205,7 +254,10 @@ mod tests {
             ("data:/", "data", ""),
         ] {
             let handle: Handle = text.parse().unwrap();
-            assert_eq!((handle.fs(), &*handle.path(), &*handle.to_string()), (fs, Path::new(path), text));
+            assert_eq!(
+                (handle.fs(), &*handle.path(), &*handle.to_string()),
+                (fs, Path::new(path), text)
+            );
         }
     }
 
@@ -214,15 +266,30 @@ mod tests {
         let pieces = ["", "a", ".", "..", "/", ":", "@", "-", "\n", "\0", "é"];
         let mut accepted = 0;
         for number in 0..pieces.len().pow(5) {
-            let text = String::from_iter((0..5).map(|place| pieces[number / pieces.len().pow(place) % pieces.len()]));
-            let Ok(handle) = text.parse::<Handle>() else { continue };
+            let text = String::from_iter(
+                (0..5).map(|place| pieces[number / pieces.len().pow(place) % pieces.len()]),
+            );
+            let Ok(handle) = text.parse::<Handle>() else {
+                continue;
+            };
             let path = handle.path();
-            assert!(path.components().all(|step| matches!(step, Component::Normal(_))), "{text:?}");
-            assert!(matches!(handle, Handle::Directory { .. }) || [3, 5].contains(&path.iter().count()), "{text:?}");
+            assert!(
+                path.components()
+                    .all(|step| matches!(step, Component::Normal(_))),
+                "{text:?}"
+            );
+            assert!(
+                matches!(handle, Handle::Directory { .. }) || [3, 5].contains(&path.iter().count()),
+                "{text:?}"
+            );
             assert_eq!(handle.to_string().parse(), Ok(handle));
             accepted += 1;
         }
         assert!(accepted > 500, "{accepted}");
-        assert!([".trash", "-v", &"a".repeat(201)].iter().all(|bad| bad.parse::<Name>().is_err()));
+        assert!(
+            [".trash", "-v", &"a".repeat(201)]
+                .iter()
+                .all(|bad| bad.parse::<Name>().is_err())
+        );
     }
 }

@@ -1,11 +1,16 @@
-//! The driver's process. It runs the parts that the cluster has enabled, heals the binds, and empties the trash.
+//! The driver's process. It runs the parts that the cluster has enabled, heals the binds, and
+//! empties the trash.
 //!
-//! Invariant: a mount that hangs stops neither the reports nor the start of a part. Each job that touches a mount has its own thread.
+//! Invariant: a mount that hangs stops neither the reports nor the start of a part. Each job that
+//! touches a mount has its own thread.
 
 use crate::binds::Client;
 use crate::dir::if_there;
 use crate::heal::Round;
-use crate::{Bind, Blocked, Broken, Context, Error, Kind, PartReport, Report, Result, Volumes, clock, docker, kubernetes};
+use crate::{
+    Bind, Blocked, Broken, Context, Error, Kind, PartReport, Report, Result, Volumes, clock,
+    docker, kubernetes,
+};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,11 +68,18 @@ struct Driver {
 /// # Errors
 /// If only a new process can continue.
 pub fn serve(volumes: Volumes) -> Result<bool> {
-    let driver = Driver { volumes: volumes.into(), parts: Mutex::default(), healed: Mutex::default(), failure: Mutex::default() };
+    let driver = Driver {
+        volumes: volumes.into(),
+        parts: Mutex::default(),
+        healed: Mutex::default(),
+        failure: Mutex::default(),
+    };
     let driver = Arc::new(driver);
     for job in [Driver::heal, Driver::tidy] {
         let driver = driver.clone();
-        std::thread::Builder::new().spawn(move || job(&driver)).context(|| "cannot start a thread".into())?;
+        std::thread::Builder::new()
+            .spawn(move || job(&driver))
+            .context(|| "cannot start a thread".into())?;
     }
     let mut has_served = false;
     loop {
@@ -77,7 +89,11 @@ pub fn serve(volumes: Volumes) -> Result<bool> {
         has_served |= !report.parts.is_empty();
         // The mounts of fstab need only one round after each start of the daemon.
         let is_healed = driver.healed.lock().as_ref().is_some_and(Vec::is_empty);
-        if report.parts.is_empty() && records.iter().all(|client| *client == Client::Mount && is_healed) {
+        if report.parts.is_empty()
+            && records
+                .iter()
+                .all(|client| *client == Client::Mount && is_healed)
+        {
             return Ok(has_served);
         }
         driver.failure.lock().take().map_or(Ok(()), Err)?;
@@ -100,16 +116,21 @@ impl Driver {
         let file = &self.volumes.site.settings;
         let what = || format!("cannot read {}", file.display());
         let bytes = if_there(std::fs::read(file)).context(what)?;
-        let settings: BTreeMap<String, String> = serde_json::from_slice(bytes.as_deref().unwrap_or(b"{}")).context(what)?;
+        let settings: BTreeMap<String, String> =
+            serde_json::from_slice(bytes.as_deref().unwrap_or(b"{}")).context(what)?;
         for (name, start) in PARTS {
             let (wanted, mut parts) = (settings.get(*name), self.parts.lock());
-            let is_current =
-                |old: &Started| Some(&old.setting) == wanted && old.part.as_ref().is_ok_and(|part| !part.must_start_again());
+            let is_current = |old: &Started| {
+                Some(&old.setting) == wanted
+                    && old.part.as_ref().is_ok_and(|part| !part.must_start_again())
+            };
             if !parts.get(name).is_some_and(is_current) {
                 // The old part removes its socket, so it must end first.
                 parts.remove(name);
-                let started =
-                    |setting: &String| Started { setting: setting.clone(), part: start(&self.volumes, setting).map(Arc::from) };
+                let started = |setting: &String| Started {
+                    setting: setting.clone(),
+                    part: start(&self.volumes, setting).map(Arc::from),
+                };
                 parts.extend(wanted.map(|setting| (*name, started(setting))));
             }
         }
@@ -122,27 +143,51 @@ impl Driver {
         let describe = |(name, started): (&&str, &Started)| {
             let is_used = clients.iter().any(|client| client.name() == *name);
             let report = match &started.part {
-                Ok(part) => PartReport { trouble: part.trouble(), is_idle: part.is_idle(), is_used },
-                Err(error) => PartReport { trouble: Some(error.message.clone()), is_idle: false, is_used },
+                Ok(part) => PartReport {
+                    trouble: part.trouble(),
+                    is_idle: part.is_idle(),
+                    is_used,
+                },
+                Err(error) => PartReport {
+                    trouble: Some(error.message.clone()),
+                    is_idle: false,
+                    is_used,
+                },
             };
             ((*name).to_owned(), report)
         };
         let parts = self.parts.lock().iter().map(describe).collect();
-        Ok((Report { parts, broken: self.healed.lock().clone().unwrap_or_default() }, clients))
+        Ok((
+            Report {
+                parts,
+                broken: self.healed.lock().clone().unwrap_or_default(),
+            },
+            clients,
+        ))
     }
 
     fn heal(&self) {
         let (mut last, mut due, mut logged) = (Broken::default(), Duration::ZERO, None);
         let tell = |bind: &Bind, why: &str| {
-            let part = self.parts.lock().get(Client::Kubernetes.name()).and_then(|started| started.part.clone().ok());
+            let part = self
+                .parts
+                .lock()
+                .get(Client::Kubernetes.name())
+                .and_then(|started| started.part.clone().ok());
             part.iter().for_each(|part| part.restarted(bind, why));
         };
         loop {
             // Nothing can heal without the daemon.
             if let Ok(broken) = self.volumes.daemon.broken() {
-                let own = Blocked::Process { pid: std::process::id(), has_only_lost_lock: false };
+                let own = Blocked::Process {
+                    pid: std::process::id(),
+                    has_only_lost_lock: false,
+                };
                 if broken.blocked.iter().any(|(_, blocked)| *blocked == own) {
-                    *self.failure.lock() = Some(Error::new(Kind::Failed, "the driver has lost data, and must start afresh"));
+                    *self.failure.lock() = Some(Error::new(
+                        Kind::Failed,
+                        "the driver has lost data, and must start afresh",
+                    ));
                 }
                 if broken != last || !broken.fenced.is_empty() || clock::now() >= due {
                     let round = Round::run(&self.volumes, &broken, &tell);
@@ -157,11 +202,22 @@ impl Driver {
     }
 
     fn tidy(&self) {
-        let (Volumes { daemon, has_trash, .. }, mut due, mut logged) = (&*self.volumes, Duration::ZERO, None);
+        let (
+            Volumes {
+                daemon, has_trash, ..
+            },
+            mut due,
+            mut logged,
+        ) = (&*self.volumes, Duration::ZERO, None);
         let tidy = || {
             let (live, mut result) = (daemon.broken()?.live, Ok(()));
             // A node that uses no volume needs no mount.
-            for fs in self.volumes.filesystems()?.iter().filter(|fs| live.iter().any(|(own, _)| own == *fs)) {
+            for fs in self
+                .volumes
+                .filesystems()?
+                .iter()
+                .filter(|fs| live.iter().any(|(own, _)| own == *fs))
+            {
                 result = result.and(self.volumes.tidy(fs));
             }
             result

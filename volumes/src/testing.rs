@@ -1,6 +1,10 @@
-//! A cluster for the tests. Each file system is a temporary directory, a snapshot is a copy, and the rest is in memory.
+//! A cluster for the tests. Each file system is a temporary directory, a snapshot is a copy, and
+//! the rest is in memory.
 
-use crate::{Access, Broken, Daemon, Error, FS_NAME, Grant, Kind, Report, Result, Site, Snapshot, Tenancy, Usage, Volumes};
+use crate::{
+    Access, Broken, Daemon, Error, FS_NAME, Grant, Kind, Report, Result, Site, Snapshot, Tenancy,
+    Usage, Volumes,
+};
 use linux::Device;
 use linux::mounts::Mounted;
 use parking_lot::{Mutex, MutexGuard};
@@ -25,12 +29,15 @@ struct Crash;
 /// A place at which [`crash_after`] can end the work.
 pub(crate) fn step() {
     match STEPS_LEFT.take() {
-        Some(0) => EVENT.take().unwrap_or_else(|| resume_unwind(Box::new(Crash)))(),
+        Some(0) => EVENT
+            .take()
+            .unwrap_or_else(|| resume_unwind(Box::new(Crash)))(),
         left => STEPS_LEFT.set(left.map(|left| left - 1)),
     }
 }
 
-/// Ends some work before a change of a file or a request to the daemon. Returns false if it has fewer steps.
+/// Ends some work before a change of a file or a request to the daemon. Returns false if it has
+/// fewer steps.
 pub(crate) fn crash_after(steps: u32, work: impl FnOnce()) -> bool {
     STEPS_LEFT.set(Some(steps));
     let result = catch_unwind(AssertUnwindSafe(work));
@@ -71,7 +78,11 @@ pub(crate) struct Fake {
 
 impl Fake {
     pub(crate) fn new() -> Fake {
-        Fake { dir: Arc::new(tempfile::tempdir().unwrap()), state: Arc::default(), node: String::new() }
+        Fake {
+            dir: Arc::new(tempfile::tempdir().unwrap()),
+            state: Arc::default(),
+            node: String::new(),
+        }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -84,16 +95,34 @@ impl Fake {
     }
 
     pub(crate) fn node(&self, name: &str) -> Arc<Volumes> {
-        let [run_dir, state_dir] = ["", "-state"].map(|kind| self.dir.path().join(format!(".{name}{kind}")));
-        std::fs::create_dir_all(&run_dir).and_then(|()| std::fs::create_dir_all(&state_dir)).unwrap();
+        let [run_dir, state_dir] =
+            ["", "-state"].map(|kind| self.dir.path().join(format!(".{name}{kind}")));
+        std::fs::create_dir_all(&run_dir)
+            .and_then(|()| std::fs::create_dir_all(&state_dir))
+            .unwrap();
         let (settings, docker_socket) = (state_dir.join("settings"), run_dir.join("docker.sock"));
-        let site = Site { node: name.into(), run_dir, settings, docker_socket, kubelet_dir: None, owns_machine: false };
-        Arc::new(Volumes::new(Arc::new(Fake { node: name.into(), ..self.clone() }), site))
+        let site = Site {
+            node: name.into(),
+            run_dir,
+            settings,
+            docker_socket,
+            kubelet_dir: None,
+            owns_machine: false,
+        };
+        Arc::new(Volumes::new(
+            Arc::new(Fake {
+                node: name.into(),
+                ..self.clone()
+            }),
+            site,
+        ))
     }
 
     fn ask(&self) -> Result<MutexGuard<'_, State>> {
         step();
-        Some(self.state()).filter(|state| !state.is_down).ok_or_else(|| Error::new(Kind::Unavailable, "pulsard is not running"))
+        Some(self.state())
+            .filter(|state| !state.is_down)
+            .ok_or_else(|| Error::new(Kind::Unavailable, "pulsard is not running"))
     }
 
     fn device(&self) -> Device {
@@ -101,7 +130,15 @@ impl Fake {
     }
 
     fn tenancy(&self, dir: u64, user: &str, access: Access) -> Tenancy {
-        Tenancy { dir, node: self.node.clone(), is_here: true, is_up: true, user: user.into(), access, is_held: true }
+        Tenancy {
+            dir,
+            node: self.node.clone(),
+            is_here: true,
+            is_up: true,
+            user: user.into(),
+            access,
+            is_held: true,
+        }
     }
 
     fn is_own(&self, tenancy: &Tenancy, user: &str) -> bool {
@@ -113,12 +150,18 @@ impl Daemon for Fake {
     fn mount(&self, fs: &str) -> Result<Mounted> {
         drop(self.ask()?);
         let dir = Some(self.dir(fs)).filter(|dir| dir.exists());
-        let dir = dir.ok_or_else(|| Error::new(Kind::NotFound, format!("there is no file system {fs}")))?;
-        Ok(Mounted { device: self.device(), dir, ..Mounted::parse(b"2 1 0:0 /fake / rw - fuse.pulsarfs fake rw").unwrap() })
+        let dir =
+            dir.ok_or_else(|| Error::new(Kind::NotFound, format!("there is no file system {fs}")))?;
+        Ok(Mounted {
+            device: self.device(),
+            dir,
+            ..Mounted::parse(b"2 1 0:0 /fake / rw - fuse.pulsarfs fake rw").unwrap()
+        })
     }
 
     fn make_filesystem(&self) -> Result<()> {
-        self.ask().map(|_| std::fs::create_dir_all(self.dir(FS_NAME)).unwrap())
+        self.ask()
+            .map(|_| std::fs::create_dir_all(self.dir(FS_NAME)).unwrap())
     }
 
     fn flush(&self) -> Result<()> {
@@ -126,59 +169,120 @@ impl Daemon for Fake {
     }
 
     fn limit(&self, fs: &str, dir: u64, size_bytes: Option<u64>) -> Result<()> {
-        self.ask().map(|mut state| _ = state.limits.insert((fs.into(), dir), size_bytes))
+        self.ask()
+            .map(|mut state| _ = state.limits.insert((fs.into(), dir), size_bytes))
     }
 
     fn usage(&self, fs: &str, dir: Option<u64>) -> Result<Vec<Usage>> {
         let state = self.ask()?;
-        let own = state.limits.iter().filter(|((own, ino), _)| own == fs && dir.is_none_or(|dir| dir == *ino));
-        Ok(own.map(|((_, dir), size)| Usage { dir: *dir, size_bytes: *size, ..Usage::default() }).collect())
+        let own = state
+            .limits
+            .iter()
+            .filter(|((own, ino), _)| own == fs && dir.is_none_or(|dir| dir == *ino));
+        Ok(own
+            .map(|((_, dir), size)| Usage {
+                dir: *dir,
+                size_bytes: *size,
+                ..Usage::default()
+            })
+            .collect())
     }
 
     fn parse_size(&self, text: &str) -> Result<u64> {
-        text.parse().map_err(|_| Error::new(Kind::Invalid, format!("{text:?} is not a size")))
+        text.parse()
+            .map_err(|_| Error::new(Kind::Invalid, format!("{text:?} is not a size")))
     }
 
-    fn take(&self, fs: &str, dir: u64, user: &str, access: Access, pid: Option<u32>) -> Result<Grant> {
+    fn take(
+        &self,
+        fs: &str,
+        dir: u64,
+        user: &str,
+        access: Access,
+        pid: Option<u32>,
+    ) -> Result<Grant> {
         if self.usage(fs, Some(dir))?.is_empty() {
             return Err(Error::new(Kind::Failed, "the directory has no quota"));
         }
-        let all = Vec::from_iter(self.tenancies(fs)?.into_iter().filter(|other| other.dir == dir));
+        let all = Vec::from_iter(
+            self.tenancies(fs)?
+                .into_iter()
+                .filter(|other| other.dir == dir),
+        );
         let excludes = |other: &&Tenancy| match access.max(other.access) {
             Access::Shared => false,
             Access::Exclusive => !other.is_here,
             Access::Sole => !self.is_own(other, user),
         };
-        let in_the_way = Vec::from_iter(all.iter().filter(|other| other.is_held).filter(excludes).cloned());
+        let in_the_way = Vec::from_iter(
+            all.iter()
+                .filter(|other| other.is_held)
+                .filter(excludes)
+                .cloned(),
+        );
         if in_the_way.is_empty() && !all.iter().any(|own| self.is_own(own, user)) {
-            self.state().tenancies.push((fs.into(), self.tenancy(dir, user, access), pid.is_some()));
+            self.state().tenancies.push((
+                fs.into(),
+                self.tenancy(dir, user, access),
+                pid.is_some(),
+            ));
         }
-        Ok(Grant { in_the_way, is_fenced: all.iter().any(|own| own.is_here && !own.is_held) })
+        Ok(Grant {
+            in_the_way,
+            is_fenced: all.iter().any(|own| own.is_here && !own.is_held),
+        })
     }
 
     fn announce(&self, fs: &str, user: &str) -> Result<()> {
-        self.ask().map(|mut state| state.tenancies.push((fs.into(), self.tenancy(0, user, Access::Shared), true)))
+        self.ask().map(|mut state| {
+            state
+                .tenancies
+                .push((fs.into(), self.tenancy(0, user, Access::Shared), true))
+        })
     }
 
     fn lift(&self, _: &str, _: u64, user: &str) -> Result<()> {
-        self.ask()?.tenancies.iter_mut().filter(|(_, own, _)| self.is_own(own, user)).for_each(|(_, own, _)| own.is_held = true);
+        self.ask()?
+            .tenancies
+            .iter_mut()
+            .filter(|(_, own, _)| self.is_own(own, user))
+            .for_each(|(_, own, _)| own.is_held = true);
         Ok(())
     }
 
     fn release(&self, _: &str, user: &str) -> Result<()> {
-        self.ask().map(|mut state| state.tenancies.retain(|(_, own, _)| !self.is_own(own, user)))
+        self.ask().map(|mut state| {
+            state
+                .tenancies
+                .retain(|(_, own, _)| !self.is_own(own, user))
+        })
     }
 
     fn tenancies(&self, fs: &str) -> Result<Vec<Tenancy>> {
         let state = self.ask()?;
         let own = state.tenancies.iter().filter(|(own, ..)| own == fs);
-        Ok(own.map(|(_, tenancy, _)| Tenancy { is_here: tenancy.node == self.node, ..tenancy.clone() }).collect())
+        Ok(own
+            .map(|(_, tenancy, _)| Tenancy {
+                is_here: tenancy.node == self.node,
+                ..tenancy.clone()
+            })
+            .collect())
     }
 
     fn broken(&self) -> Result<Broken> {
-        let lost = self.tenancies(FS_NAME)?.into_iter().filter(|own| own.is_here && !own.is_held);
-        let (fenced, live) = (lost.map(|own| (FS_NAME.into(), own.user)).collect(), vec![(FS_NAME.into(), self.device())]);
-        Ok(Broken { fenced, live, ..Broken::default() })
+        let lost = self
+            .tenancies(FS_NAME)?
+            .into_iter()
+            .filter(|own| own.is_here && !own.is_held);
+        let (fenced, live) = (
+            lost.map(|own| (FS_NAME.into(), own.user)).collect(),
+            vec![(FS_NAME.into(), self.device())],
+        );
+        Ok(Broken {
+            fenced,
+            live,
+            ..Broken::default()
+        })
     }
 
     fn snapshots(&self, fs: &str) -> Result<Vec<Snapshot>> {
@@ -191,9 +295,18 @@ impl Daemon for Fake {
         if all.iter().all(|own| own.name != name) {
             let script = r#"mkdir -p ".snapshots/$0" && cp -a * ".snapshots/$0""#;
             assert!(
-                std::process::Command::new("sh").args(["-c", script, name]).current_dir(self.dir(fs)).status().unwrap().success()
+                std::process::Command::new("sh")
+                    .args(["-c", script, name])
+                    .current_dir(self.dir(fs))
+                    .status()
+                    .unwrap()
+                    .success()
             );
-            all.push(Snapshot { name: name.into(), taken_s: crate::clock::unix_seconds(), holds: Vec::new() });
+            all.push(Snapshot {
+                name: name.into(),
+                taken_s: crate::clock::unix_seconds(),
+                holds: Vec::new(),
+            });
         }
         Ok(())
     }
@@ -201,7 +314,10 @@ impl Daemon for Fake {
     fn delete_snapshot(&self, fs: &str, name: &str) -> Result<()> {
         let mut state = self.ask()?;
         let all = state.snapshots.entry(fs.into()).or_default();
-        if all.iter().any(|own| own.name == name && !own.holds.is_empty()) {
+        if all
+            .iter()
+            .any(|own| own.name == name && !own.holds.is_empty())
+        {
             return Err(Error::new(Kind::Failed, format!("{name} is held")));
         }
         all.retain(|own| own.name != name);
@@ -211,8 +327,14 @@ impl Daemon for Fake {
 
     fn hold_snapshot(&self, fs: &str, name: &str, tag: &str, holds: bool) -> Result<()> {
         let mut state = self.ask()?;
-        let snapshot = state.snapshots.entry(fs.into()).or_default().iter_mut().find(|own| own.name == name);
-        let snapshot = snapshot.ok_or_else(|| Error::new(Kind::Failed, format!("{fs} has no snapshot {name}")))?;
+        let snapshot = state
+            .snapshots
+            .entry(fs.into())
+            .or_default()
+            .iter_mut()
+            .find(|own| own.name == name);
+        let snapshot = snapshot
+            .ok_or_else(|| Error::new(Kind::Failed, format!("{fs} has no snapshot {name}")))?;
         snapshot.holds.retain(|own| own != tag);
         snapshot.holds.extend(holds.then(|| tag.into()));
         Ok(())
@@ -225,7 +347,9 @@ impl Daemon for Fake {
     fn set_setting(&self, key: &str, value: Option<&str>) -> Result<()> {
         let mut state = self.ask()?;
         state.settings.remove(key);
-        state.settings.extend(value.map(|value| (key.into(), value.into())));
+        state
+            .settings
+            .extend(value.map(|value| (key.into(), value.into())));
         Ok(())
     }
 

@@ -1,12 +1,15 @@
 //! The commands that the replicated log holds, and the entry to their effects.
 
-use super::{Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Waste, check_name, refuse};
+use super::{
+    Config, DiskHealth, JoinTokenInfo, NextIds, NodeInfo, PoolCommand, Waste, check_name, refuse,
+};
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// A change to the configuration. Every member applies the changes in the same order.
 ///
-/// The replicated log stores commands, so clusters on disk depend on their order here: add new ones at the end.
+/// The replicated log stores commands, so clusters on disk depend on their order here: add new ones
+/// at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// The first command of a cluster.
@@ -16,15 +19,16 @@ pub enum Command {
         /// The name of the new cluster.
         name: String,
     },
-    /// A node becomes a member. It is down until its first `NodeUp`. Refused if another node has the name or the address.
+    /// A node becomes a member. It is down until its first `NodeUp`. Refused if another node has
+    /// the name or the address.
     NodeJoin {
         /// The node's name, unique in the cluster.
         name: String,
         /// `host:port` of its daemon.
         addr: String,
     },
-    /// A node is up with a new incarnation, because its daemon started or the cluster readmitted it. Begins a new epoch, in
-    /// which the node's stale copies become `Syncing`.
+    /// A node is up with a new incarnation, because its daemon started or the cluster readmitted
+    /// it. Begins a new epoch, in which the node's stale copies become `Syncing`.
     NodeUp {
         /// The node that came up.
         node: NodeId,
@@ -33,13 +37,15 @@ pub enum Command {
         /// The `host:port` at which the node now listens.
         addr: String,
     },
-    /// Nodes are declared dead together. Begins a new epoch. Their copies become `Stale` if another in-sync copy is on a node
-    /// that stays up and has taken part in a recovery since it came up.
+    /// Nodes are declared dead together. Begins a new epoch. Their copies become `Stale` if another
+    /// in-sync copy is on a node that stays up and has taken part in a recovery since it came up.
     NodesDown {
-        /// The nodes, each with the incarnation that is declared dead. An entry is ignored if a newer one is known.
+        /// The nodes, each with the incarnation that is declared dead. An entry is ignored if a
+        /// newer one is known.
         nodes: Vec<(NodeId, Incarnation)>,
     },
-    /// The mirrors of all nodes that are up have recovered in this epoch. Ignored in a later epoch. Begins no new epoch.
+    /// The mirrors of all nodes that are up have recovered in this epoch. Ignored in a later epoch.
+    /// Begins no new epoch.
     Recovered {
         /// The epoch in which the mirrors recovered.
         epoch: Epoch,
@@ -72,19 +78,21 @@ pub enum Command {
         /// The size of the disk's data area in blocks.
         blocks: u64,
     },
-    /// A disk failed. Begins a new epoch, in which its copies become `Stale`. A copy that is the last one in sync stays in
-    /// sync.
+    /// A disk failed. Begins a new epoch, in which its copies become `Stale`. A copy that is the
+    /// last one in sync stays in sync.
     DiskFault {
         /// The disk that failed.
         disk: DiskId,
     },
-    /// Creates a file system in the free space of the disks. This lays out its mirrors, deterministically.
+    /// Creates a file system in the free space of the disks. This lays out its mirrors,
+    /// deterministically.
     FsCreate {
         /// The file system's name, which must not be in use.
         name: String,
         /// The file system's random identity.
         uuid: [u8; 16],
-        /// The number of copies of each block, at least 1 and at most the number of nodes with disks.
+        /// The number of copies of each block, at least 1 and at most the number of nodes with
+        /// disks.
         copies: u8,
         /// Requested size in blocks; `None` for all free space.
         blocks: Option<u64>,
@@ -94,63 +102,70 @@ pub enum Command {
         /// The file system that is now formatted.
         fs: FsId,
     },
-    /// Resync is complete, and the copies are in sync from the next epoch on. One epoch begins for all of them. Copies that are
-    /// no longer `Syncing` do not change. Neither do copies whose `Syncing` state began after the epoch of the report.
+    /// Resync is complete, and the copies are in sync from the next epoch on. One epoch begins for
+    /// all of them. Copies that are no longer `Syncing` do not change. Neither do copies whose
+    /// `Syncing` state began after the epoch of the report.
     MembersSynced {
         /// Mirror and disk of each copy.
         copies: Vec<(MirrorId, DiskId)>,
         /// The epoch in which the resync finished.
         epoch: Epoch,
     },
-    /// An empty disk replaces a failed or missing one in the same node. Begins a new epoch, in which a full resync fills the
-    /// copies on the new disk. The old disk retires, or stays as a failed one if the cluster lacks the safeguards.
+    /// An empty disk replaces a failed or missing one in the same node. Begins a new epoch, in
+    /// which a full resync fills the copies on the new disk. The old disk retires, or stays as a
+    /// failed one if the cluster lacks the safeguards.
     DiskReplace {
         /// The failed or missing disk.
         old: DiskId,
         /// The empty replacement disk.
         new: DiskId,
     },
-    /// A node's daemon runs without one of its disks. This acts like `DiskFault` until the disk is found.
+    /// A node's daemon runs without one of its disks. This acts like `DiskFault` until the disk is
+    /// found.
     DiskMissing {
         /// The disk that is missing.
         disk: DiskId,
     },
-    /// A missing disk is back. Begins a new epoch, in which its stale copies become `Syncing`. Ignored for a failed disk.
+    /// A missing disk is back. Begins a new epoch, in which its stale copies become `Syncing`.
+    /// Ignored for a failed disk.
     DiskFound {
         /// The disk that came back.
         disk: DiskId,
     },
-    /// A disk was rolled back to an older state, or lost part of its contents. Its copies are no longer in sync, and resync
-    /// compares them with others from the given epoch on. A copy stays in sync if there is no better one. Refused if nothing
-    /// would change.
+    /// A disk was rolled back to an older state, or lost part of its contents. Its copies are no
+    /// longer in sync, and resync compares them with others from the given epoch on. A copy stays
+    /// in sync if there is no better one. Refused if nothing would change.
     DiskBehind {
         /// The disk that is behind.
         disk: DiskId,
         /// The last epoch up to which the disk is known to have all writes.
         epoch: Epoch,
     },
-    /// A failed disk works again. Begins a new epoch, in which a full resync brings its stale copies up to date. Refused if the
-    /// disk was replaced.
+    /// A failed disk works again. Begins a new epoch, in which a full resync brings its stale
+    /// copies up to date. Refused if the disk was replaced.
     DiskRestored {
         /// The disk that returns to service.
         disk: DiskId,
     },
-    /// Removes a node that is down. Begins a new epoch. Other nodes get new copies in place of its own, as space permits. Its
-    /// name and address become free. Refused if it has the only current copy of some data, unless the loss is accepted.
+    /// Removes a node that is down. Begins a new epoch. Other nodes get new copies in place of its
+    /// own, as space permits. Its name and address become free. Refused if it has the only current
+    /// copy of some data, unless the loss is accepted.
     NodeRemove {
         /// The node to remove.
         node: NodeId,
         /// Whether older copies may replace current ones that only this node has.
         accept_loss: bool,
     },
-    /// A node starts to leave, and its copies move to other nodes. Setting `leave` to false cancels this.
+    /// A node starts to leave, and its copies move to other nodes. Setting `leave` to false cancels
+    /// this.
     NodeLeave {
         /// The node to drain.
         node: NodeId,
         /// True starts the move, and false cancels it.
         leave: bool,
     },
-    /// A disk starts to leave, and its copies move to other disks. Setting `leave` to false cancels this.
+    /// A disk starts to leave, and its copies move to other disks. Setting `leave` to false cancels
+    /// this.
     DiskLeave {
         /// The disk to drain.
         disk: DiskId,
@@ -171,7 +186,8 @@ pub enum Command {
         /// The file system to delete.
         fs: FsId,
     },
-    /// A disk was moved to another node with its contents. Its old node is down or runs without it. Begins a new epoch.
+    /// A disk was moved to another node with its contents. Its old node is down or runs without it.
+    /// Begins a new epoch.
     DiskAdopt {
         /// The disk that was moved.
         disk: DiskId,
@@ -212,8 +228,9 @@ pub enum Command {
         /// The id of its new Raft state.
         memory: u32,
     },
-    /// A file system gets more mirrors in the free space of the disks. Begins a new epoch, so that all nodes know the mirrors
-    /// before any node writes there. Ignored if the file system has grown meanwhile, because the command is then a duplicate.
+    /// A file system gets more mirrors in the free space of the disks. Begins a new epoch, so that
+    /// all nodes know the mirrors before any node writes there. Ignored if the file system has
+    /// grown meanwhile, because the command is then a duplicate.
     FsGrow {
         /// The file system to grow.
         fs: FsId,
@@ -222,18 +239,20 @@ pub enum Command {
         /// Requested growth in blocks; `None` for all free space.
         blocks: Option<u64>,
     },
-    /// A disk that was rolled back may have former copies in its free space again. Begins a new epoch, in which its node clears
-    /// that space. Ignored if the disk has none.
+    /// A disk that was rolled back may have former copies in its free space again. Begins a new
+    /// epoch, in which its node clears that space. Ignored if the disk has none.
     ClearFreeSpace {
         /// The disk that was rolled back.
         disk: DiskId,
     },
-    /// Like [`Command::Heal`], but begins with the mirrors that lack the most copies. They need a place on every new node.
+    /// Like [`Command::Heal`], but begins with the mirrors that lack the most copies. They need a
+    /// place on every new node.
     HealNeediestFirst,
     /// A command that version 0.1 does not know. A daemon of that version stops when it meets one.
     Pool(PoolCommand),
-    /// [`Command::NodesDown`] with its meaning in the first release: the other in-sync copy need not have taken part in a
-    /// recovery. The upgrade of a store puts this into its log, and no node proposes it.
+    /// [`Command::NodesDown`] with its meaning in the first release: the other in-sync copy need
+    /// not have taken part in a recovery. The upgrade of a store puts this into its log, and no
+    /// node proposes it.
     FirstNodesDown {
         /// See `NodesDown`.
         nodes: Vec<(NodeId, Incarnation)>,
@@ -241,10 +260,14 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether the command declares nodes dead. Only the leader knows which leases have expired, and safety depends on that.
+    /// Whether the command declares nodes dead. Only the leader knows which leases have expired,
+    /// and safety depends on that.
     #[must_use]
     pub fn declares_dead(&self) -> bool {
-        matches!(self, Command::NodesDown { .. } | Command::FirstNodesDown { .. })
+        matches!(
+            self,
+            Command::NodesDown { .. } | Command::FirstNodesDown { .. }
+        )
     }
 }
 
@@ -264,7 +287,8 @@ pub enum Applied {
 }
 
 impl Config {
-    /// Applies a command. Deterministic: the same commands in the same order give the same configuration and answers.
+    /// Applies a command. Deterministic: the same commands in the same order give the same
+    /// configuration and answers.
     pub fn apply(&mut self, command: &Command) -> Applied {
         let (Ok(applied) | Err(applied)) = self.try_apply(command);
         self.forget_ended_moves();
@@ -277,28 +301,49 @@ impl Config {
         match command {
             Command::Init { cluster, name } => {
                 if self.cluster != [0; 16] {
-                    return Err(refuse(format!("this is already the cluster {:?}", self.name)));
+                    return Err(refuse(format!(
+                        "this is already the cluster {:?}",
+                        self.name
+                    )));
                 }
                 check_name("cluster", name)?;
                 self.cluster = *cluster;
                 self.name = name.clone();
-                self.next = NextIds { node: 1, disk: 1, mirror: 1, fs: 1 };
+                self.next = NextIds {
+                    node: 1,
+                    disk: 1,
+                    mirror: 1,
+                    fs: 1,
+                };
                 Ok(Applied::Ok)
             }
-            _ if self.cluster == [0; 16] => Err(refuse("there is no cluster yet: it has not been initialized")),
+            _ if self.cluster == [0; 16] => Err(refuse(
+                "there is no cluster yet: it has not been initialized",
+            )),
             Command::NodeJoin { name, addr } => self.node_join(name, addr),
-            Command::NodeUp { node, incarnation, addr } => self.node_up(*node, *incarnation, addr),
+            Command::NodeUp {
+                node,
+                incarnation,
+                addr,
+            } => self.node_up(*node, *incarnation, addr),
             Command::NodesDown { nodes } => self.nodes_down(nodes, NodeInfo::has_recovered),
             Command::FirstNodesDown { nodes } => self.nodes_down(nodes, |_| true),
             Command::Recovered { epoch } => {
                 if *epoch == self.epoch {
-                    self.nodes.values_mut().filter(|n| n.up).for_each(|n| n.recovered = *epoch);
+                    self.nodes
+                        .values_mut()
+                        .filter(|n| n.up)
+                        .for_each(|n| n.recovered = *epoch);
                 }
                 Ok(Applied::Ok)
             }
-            Command::TokenAdd { hash, expires_unix } => {
-                Ok(self.token_add(*hash, JoinTokenInfo { expires_unix: *expires_unix, uses: None }))
-            }
+            Command::TokenAdd { hash, expires_unix } => Ok(self.token_add(
+                *hash,
+                JoinTokenInfo {
+                    expires_unix: *expires_unix,
+                    uses: None,
+                },
+            )),
             Command::TokenRemove { hash } => {
                 self.tokens.remove(hash);
                 Ok(Applied::Ok)
@@ -310,10 +355,22 @@ impl Config {
             Command::DiskFound { disk } => self.disk_found(*disk),
             Command::DiskBehind { disk, epoch } => self.disk_behind(*disk, *epoch),
             Command::DiskRestored { disk } => self.disk_restored(*disk),
-            Command::FsCreate { name, uuid, copies, blocks } => self.fs_create(name, *uuid, *copies, *blocks),
-            Command::FsGrow { fs, mirrors, blocks } => self.fs_grow(*fs, *mirrors, *blocks),
+            Command::FsCreate {
+                name,
+                uuid,
+                copies,
+                blocks,
+            } => self.fs_create(name, *uuid, *copies, *blocks),
+            Command::FsGrow {
+                fs,
+                mirrors,
+                blocks,
+            } => self.fs_grow(*fs, *mirrors, *blocks),
             Command::FsFormatted { fs } => {
-                let info = self.filesystems.get_mut(fs).ok_or_else(|| refuse(format!("there is no file system {fs}")))?;
+                let info = self
+                    .filesystems
+                    .get_mut(fs)
+                    .ok_or_else(|| refuse(format!("there is no file system {fs}")))?;
                 info.formatted = true;
                 Ok(Applied::Ok)
             }
@@ -329,13 +386,29 @@ impl Config {
             Command::ClearFreeSpace { disk } => Ok(self.clear_free_space(*disk)),
             Command::FsDelete { fs } => self.fs_delete(*fs),
             Command::DiskAdopt { disk, node } => self.disk_adopt(*disk, *node),
-            Command::TokenIssue { hash, expires_unix, uses } => {
-                Ok(self.token_add(*hash, JoinTokenInfo { expires_unix: *expires_unix, uses: *uses }))
-            }
-            Command::NodeAdmit { name, addr, key, token } => self.node_admit(name, addr, *key, token),
+            Command::TokenIssue {
+                hash,
+                expires_unix,
+                uses,
+            } => Ok(self.token_add(
+                *hash,
+                JoinTokenInfo {
+                    expires_unix: *expires_unix,
+                    uses: *uses,
+                },
+            )),
+            Command::NodeAdmit {
+                name,
+                addr,
+                key,
+                token,
+            } => self.node_admit(name, addr, *key, token),
             Command::NodeKey { node, key } => self.node_key(*node, *key),
             Command::MemoryLost { node, memory } => {
-                self.nodes.get_mut(node).ok_or_else(|| refuse(format!("there is no node {node}")))?.memory = *memory;
+                self.nodes
+                    .get_mut(node)
+                    .ok_or_else(|| refuse(format!("there is no node {node}")))?
+                    .memory = *memory;
                 Ok(Applied::Ok)
             }
         }

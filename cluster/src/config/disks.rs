@@ -5,7 +5,12 @@ use crate::VecSet;
 use crate::ids::{DiskId, Epoch, MirrorId, NodeId, REGION_BLOCKS};
 
 impl Config {
-    pub(super) fn disk_add(&mut self, node: NodeId, uuid: [u8; 16], blocks: u64) -> Result<Applied, Applied> {
+    pub(super) fn disk_add(
+        &mut self,
+        node: NodeId,
+        uuid: [u8; 16],
+        blocks: u64,
+    ) -> Result<Applied, Applied> {
         if !self.nodes.contains_key(&node) {
             return Err(refuse(format!("there is no node {node}")));
         }
@@ -19,22 +24,36 @@ impl Config {
             )));
         }
         if self.retired.contains(&uuid) {
-            return Err(refuse("this disk was removed from the cluster; erase it to use it as a new one"));
+            return Err(refuse(
+                "this disk was removed from the cluster; erase it to use it as a new one",
+            ));
         }
         if blocks < u64::from(REGION_BLOCKS) {
             let (mib, least) = (blocks / 256, REGION_BLOCKS / 256);
             return Err(refuse(format!(
-                "the disk is too small: it has room for {mib} MiB of data, but needs at least {least} MiB"
+                "the disk is too small: it has room for {mib} MiB of data, but needs at least \
+                 {least} MiB"
             )));
         }
         let id = DiskId(self.next.disk);
         self.next.disk += 1;
-        self.disks.insert(id, DiskInfo { node, uuid, blocks, ..DiskInfo::default() });
+        self.disks.insert(
+            id,
+            DiskInfo {
+                node,
+                uuid,
+                blocks,
+                ..DiskInfo::default()
+            },
+        );
         Ok(Applied::Disk(id))
     }
 
     pub(super) fn disk_out(&mut self, id: DiskId, health: DiskHealth) -> Result<Applied, Applied> {
-        let disk = self.disks.get_mut(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
+        let disk = self
+            .disks
+            .get_mut(&id)
+            .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         if disk.is_out() {
             // A missing disk may turn out to have failed. A failed disk stays failed.
             if health == DiskHealth::Failed {
@@ -43,14 +62,18 @@ impl Config {
             return Ok(Applied::Ok);
         }
         disk.health = health;
-        // The other in-sync copy may be on a node that is down. It holds every acknowledged write, so the mirror waits for it.
+        // The other in-sync copy may be on a node that is down. It holds every acknowledged write,
+        // so the mirror waits for it.
         self.demote(|disk, _| disk == id, |_, disk| !disk.is_out());
         self.epoch = self.epoch.next();
         Ok(Applied::Ok)
     }
 
     pub(super) fn disk_found(&mut self, id: DiskId) -> Result<Applied, Applied> {
-        let disk = self.disks.get_mut(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
+        let disk = self
+            .disks
+            .get_mut(&id)
+            .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         if disk.health != DiskHealth::Missing {
             return Ok(Applied::Ok);
         }
@@ -66,23 +89,43 @@ impl Config {
 
     pub(super) fn disk_behind(&mut self, id: DiskId, epoch: Epoch) -> Result<Applied, Applied> {
         let serves = self.serves(id);
-        let node = self.node_of(id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
-        let out: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
+        let node = self
+            .node_of(id)
+            .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
+        let out: VecSet<DiskId> = self
+            .disks
+            .iter()
+            .filter(|(_, d)| d.is_out())
+            .map(|(id, _)| *id)
+            .collect();
         let mut changed = false;
         for mirror in self.mirrors.values_mut() {
-            let better = mirror.members.iter().any(|m| m.disk != id && m.state == MemberState::InSync && !out.contains(&m.disk));
+            let better = mirror
+                .members
+                .iter()
+                .any(|m| m.disk != id && m.state == MemberState::InSync && !out.contains(&m.disk));
             for member in mirror.members.iter_mut().filter(|m| m.disk == id) {
                 let since = match member.state {
                     MemberState::InSync if better => epoch,
-                    MemberState::Stale { since } | MemberState::Syncing { since } if since > epoch => epoch,
+                    MemberState::Stale { since } | MemberState::Syncing { since }
+                        if since > epoch =>
+                    {
+                        epoch
+                    }
                     _ => continue,
                 };
-                member.state = if serves { MemberState::Syncing { since } } else { MemberState::Stale { since } };
+                member.state = if serves {
+                    MemberState::Syncing { since }
+                } else {
+                    MemberState::Stale { since }
+                };
                 changed = true;
             }
         }
         if !changed {
-            return Err(refuse(format!("no other copy of the data on {id} is in sync")));
+            return Err(refuse(format!(
+                "no other copy of the data on {id} is in sync"
+            )));
         }
         self.epoch = self.epoch.next();
         if let Some(node) = self.nodes.get_mut(&node) {
@@ -94,17 +137,26 @@ impl Config {
 
     pub(super) fn disk_restored(&mut self, id: DiskId) -> Result<Applied, Applied> {
         let seems_replaced = self.seems_replaced(id);
-        let disk = self.disks.get_mut(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
+        let disk = self
+            .disks
+            .get_mut(&id)
+            .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         if disk.health != DiskHealth::Failed {
             return Ok(Applied::Ok);
         }
         if seems_replaced {
             // The disk's old contents must never be mistaken for those of a new mirror.
-            return Err(refuse(format!("{id} was replaced; erase it to use it as a new disk")));
+            return Err(refuse(format!(
+                "{id} was replaced; erase it to use it as a new disk"
+            )));
         }
-        // The disk's record of its contents cannot be trusted, so its copies need a full resync. A last in-sync copy stays in
-        // sync, because there is no better one.
-        let copies = self.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|m| m.disk == id);
+        // The disk's record of its contents cannot be trusted, so its copies need a full resync. A
+        // last in-sync copy stays in sync, because there is no better one.
+        let copies = self
+            .mirrors
+            .values_mut()
+            .flat_map(|m| &mut m.members)
+            .filter(|m| m.disk == id);
         for copy in copies.filter(|m| m.state != MemberState::InSync) {
             copy.state = MemberState::Stale { since: Epoch(0) };
         }
@@ -113,18 +165,30 @@ impl Config {
     }
 
     pub(super) fn disk_replace(&mut self, old: DiskId, new: DiskId) -> Result<Applied, Applied> {
-        let disk = |id: DiskId| self.disks.get(&id).ok_or_else(|| refuse(format!("there is no disk {id}")));
+        let disk = |id: DiskId| {
+            self.disks
+                .get(&id)
+                .ok_or_else(|| refuse(format!("there is no disk {id}")))
+        };
         let (from, to) = (disk(old)?, disk(new)?);
         if !from.is_out() {
-            return Err(refuse(format!("{old} works: only a failed disk can be replaced")));
+            return Err(refuse(format!(
+                "{old} works: only a failed disk can be replaced"
+            )));
         }
         if to.is_out() || to.node != from.node {
-            return Err(refuse(format!("{new} cannot take the place of {old}: it must be a working disk of {}", from.node)));
+            return Err(refuse(format!(
+                "{new} cannot take the place of {old}: it must be a working disk of {}",
+                from.node
+            )));
         }
         let on = |id: DiskId| {
-            self.mirrors
-                .iter()
-                .flat_map(move |(m, info)| info.members.iter().filter(move |c| c.disk == id).map(move |c| (m, info, c)))
+            self.mirrors.iter().flat_map(move |(m, info)| {
+                info.members
+                    .iter()
+                    .filter(move |c| c.disk == id)
+                    .map(move |c| (m, info, c))
+            })
         };
         if on(old).next().is_none() {
             if self.has_safeguards() {
@@ -133,15 +197,24 @@ impl Config {
             return Ok(Applied::Ok);
         }
         if on(new).next().is_some() || to.leaving {
-            return Err(refuse(format!("{new} holds data, or is being removed: a disk that replaces another must be empty")));
+            return Err(refuse(format!(
+                "{new} holds data, or is being removed: a disk that replaces another must be empty"
+            )));
         }
         if self.is_drained(new) {
-            return Err(refuse(format!("{new} is drained, so it takes no copies; cancel the drain, or remove {old}")));
+            return Err(refuse(format!(
+                "{new} is drained, so it takes no copies; cancel the drain, or remove {old}"
+            )));
         }
         if !to.waste.is_empty() {
-            return Err(refuse(format!("{new} is still being cleared of old data; try again in a minute")));
+            return Err(refuse(format!(
+                "{new} is still being cleared of old data; try again in a minute"
+            )));
         }
-        let need = on(old).map(|(_, info, copy)| copy.base + u64::from(info.blocks)).max().unwrap_or(0);
+        let need = on(old)
+            .map(|(_, info, copy)| copy.base + u64::from(info.blocks))
+            .max()
+            .unwrap_or(0);
         if need > to.blocks {
             return Err(refuse(format!(
                 "{new} is too small: it has room for {} MiB of data, but needs {} MiB",
@@ -150,12 +223,23 @@ impl Config {
             )));
         }
         if let Some((mirror, ..)) = on(old).find(|(.., copy)| copy.state == MemberState::InSync) {
-            return Err(refuse(format!("{old} has the only current copy of {mirror}: without it that data would be lost")));
+            return Err(refuse(format!(
+                "{old} has the only current copy of {mirror}: without it that data would be lost"
+            )));
         }
         let since = Epoch(0);
         let up = self.nodes.get(&to.node).is_some_and(|n| n.up);
-        let state = if up { MemberState::Syncing { since } } else { MemberState::Stale { since } };
-        for member in self.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|m| m.disk == old) {
+        let state = if up {
+            MemberState::Syncing { since }
+        } else {
+            MemberState::Stale { since }
+        };
+        for member in self
+            .mirrors
+            .values_mut()
+            .flat_map(|m| &mut m.members)
+            .filter(|m| m.disk == old)
+        {
             (member.disk, member.state) = (new, state);
         }
         // If the disk was only missing, its contents are useless from now on.
@@ -170,69 +254,126 @@ impl Config {
 
     /// Makes stale copies `Syncing` if their disks are in service.
     pub(super) fn wake_copies(&mut self) {
-        let serving: VecSet<DiskId> = self.disks.keys().copied().filter(|disk| self.serves(*disk)).collect();
-        for member in self.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|m| serving.contains(&m.disk)) {
+        let serving: VecSet<DiskId> = self
+            .disks
+            .keys()
+            .copied()
+            .filter(|disk| self.serves(*disk))
+            .collect();
+        for member in self
+            .mirrors
+            .values_mut()
+            .flat_map(|m| &mut m.members)
+            .filter(|m| serving.contains(&m.disk))
+        {
             if let MemberState::Stale { since } = member.state {
                 member.state = MemberState::Syncing { since };
             }
         }
     }
 
-    /// Makes the copies on lost disks stale. In-sync copies become stale only if another in-sync copy is `good`. Returns
-    /// whether anything changed.
-    pub(super) fn demote(&mut self, lost: impl Fn(DiskId, &DiskInfo) -> bool, good: impl Fn(&Config, &DiskInfo) -> bool) -> bool {
+    /// Makes the copies on lost disks stale. In-sync copies become stale only if another in-sync
+    /// copy is `good`. Returns whether anything changed.
+    pub(super) fn demote(
+        &mut self,
+        lost: impl Fn(DiskId, &DiskInfo) -> bool,
+        good: impl Fn(&Config, &DiskInfo) -> bool,
+    ) -> bool {
         let mut changes = Vec::new();
         for (id, mirror) in &self.mirrors {
             let is_lost = |m: &Member| self.disks.get(&m.disk).is_none_or(|d| lost(m.disk, d));
             let survivor = mirror.members.iter().any(|m| {
                 m.state == MemberState::InSync
                     && !is_lost(m)
-                    && self.disks.get(&m.disk).is_some_and(|d| !d.is_out() && good(self, d))
+                    && self
+                        .disks
+                        .get(&m.disk)
+                        .is_some_and(|d| !d.is_out() && good(self, d))
             });
-            for (at, member) in mirror.members.iter().enumerate().filter(|(_, m)| is_lost(m)) {
+            for (at, member) in mirror
+                .members
+                .iter()
+                .enumerate()
+                .filter(|(_, m)| is_lost(m))
+            {
                 match member.state {
                     MemberState::InSync if survivor => {
                         let node = self.node_of(member.disk).and_then(|n| self.nodes.get(&n));
                         let since = node.map_or(Epoch(0), |n| n.recovered);
                         changes.push((*id, at, MemberState::Stale { since }));
                     }
-                    MemberState::Syncing { since } => changes.push((*id, at, MemberState::Stale { since })),
+                    MemberState::Syncing { since } => {
+                        changes.push((*id, at, MemberState::Stale { since }))
+                    }
                     MemberState::InSync | MemberState::Stale { .. } => {}
                 }
             }
         }
         for (mirror, at, state) in &changes {
-            if let Some(member) = self.mirrors.get_mut(mirror).and_then(|m| m.members.get_mut(*at)) {
+            if let Some(member) = self
+                .mirrors
+                .get_mut(mirror)
+                .and_then(|m| m.members.get_mut(*at))
+            {
                 member.state = *state;
             }
         }
         !changes.is_empty()
     }
 
-    pub(super) fn members_synced(&mut self, copies: &[(MirrorId, DiskId)], epoch: Epoch) -> Result<Applied, Applied> {
+    pub(super) fn members_synced(
+        &mut self,
+        copies: &[(MirrorId, DiskId)],
+        epoch: Epoch,
+    ) -> Result<Applied, Applied> {
         for (mirror, disk) in copies {
-            let info = self.mirrors.get(mirror).ok_or_else(|| refuse(format!("there is no mirror {mirror}")))?;
+            let info = self
+                .mirrors
+                .get(mirror)
+                .ok_or_else(|| refuse(format!("there is no mirror {mirror}")))?;
             if info.members.iter().all(|m| m.disk != *disk) {
                 return Err(refuse(format!("{mirror} has no copy on {disk}")));
             }
         }
         let mut changed = false;
-        let out: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
+        let out: VecSet<DiskId> = self
+            .disks
+            .iter()
+            .filter(|(_, d)| d.is_out())
+            .map(|(id, _)| *id)
+            .collect();
         for (mirror, disk) in copies {
-            let began = self.node_of(*disk).and_then(|n| self.nodes.get(&n)).map_or(Epoch(0), |n| n.changed);
-            let Some(info) = self.mirrors.get_mut(mirror) else { continue };
+            let began = self
+                .node_of(*disk)
+                .and_then(|n| self.nodes.get(&n))
+                .map_or(Epoch(0), |n| n.changed);
+            let Some(info) = self.mirrors.get_mut(mirror) else {
+                continue;
+            };
             for member in info.members.iter_mut().filter(|m| m.disk == *disk) {
-                // A copy becomes `Syncing` when its node comes up, which `began` covers, or as the first copy on a new disk. In
-                // the second case there are no older reports.
-                if matches!(member.state, MemberState::Syncing { .. }) && epoch >= began && epoch <= self.epoch {
+                // A copy becomes `Syncing` when its node comes up, which `began` covers, or as the
+                // first copy on a new disk. In the second case there are no older reports.
+                if matches!(member.state, MemberState::Syncing { .. })
+                    && epoch >= began
+                    && epoch <= self.epoch
+                {
                     member.state = MemberState::InSync;
                     changed = true;
                 }
             }
-            // The last in-sync copy stays in sync when its disk goes out of service, and writes wait for it. Now another copy is
-            // in sync, so this one becomes stale. Epochs may have recovered without it, so it needs a full resync.
-            if info.members.iter().any(|m| m.state == MemberState::InSync && !out.contains(&m.disk)) {
-                for member in info.members.iter_mut().filter(|m| m.state == MemberState::InSync && out.contains(&m.disk)) {
+            // The last in-sync copy stays in sync when its disk goes out of service, and writes
+            // wait for it. Now another copy is in sync, so this one becomes stale. Epochs may have
+            // recovered without it, so it needs a full resync.
+            if info
+                .members
+                .iter()
+                .any(|m| m.state == MemberState::InSync && !out.contains(&m.disk))
+            {
+                for member in info
+                    .members
+                    .iter_mut()
+                    .filter(|m| m.state == MemberState::InSync && out.contains(&m.disk))
+                {
                     member.state = MemberState::Stale { since: Epoch(0) };
                     changed = true;
                 }

@@ -1,4 +1,5 @@
-//! Empties nodes and disks that stay in the cluster. Their copies move like those of leaving ones (`moves`).
+//! Empties nodes and disks that stay in the cluster. Their copies move like those of leaving ones
+//! (`moves`).
 
 use super::{Applied, Config, refuse};
 use crate::ids::{DiskId, NodeId};
@@ -26,13 +27,19 @@ impl Config {
     /// Whether a drain covers a disk: its own, or that of its node.
     #[must_use]
     pub fn is_drained(&self, disk: DiskId) -> bool {
-        self.has_drain(Drainee::Disk(disk)) || self.node_of(disk).is_some_and(|node| self.has_drain(Drainee::Node(node)))
+        self.has_drain(Drainee::Disk(disk))
+            || self
+                .node_of(disk)
+                .is_some_and(|node| self.has_drain(Drainee::Node(node)))
     }
 
     /// Whether a node or a disk holds no copy.
     #[must_use]
     pub fn is_vacant(&self, drainee: Drainee) -> bool {
-        self.mirrors.values().flat_map(|mirror| &mirror.members).all(|copy| !self.covers(drainee, copy.disk))
+        self.mirrors
+            .values()
+            .flat_map(|mirror| &mirror.members)
+            .all(|copy| !self.covers(drainee, copy.disk))
     }
 
     /// Whether a disk is the drainee, or belongs to it.
@@ -47,10 +54,21 @@ impl Config {
     /// The caller must discard the configuration after an error.
     pub(super) fn drain(&mut self, drainee: Drainee, drain: bool) -> Result<(), Applied> {
         let name = match drainee {
-            Drainee::Node(id) => self.nodes.get(&id).ok_or_else(|| refuse(format!("there is no node {id}")))?.name.clone(),
-            Drainee::Disk(id) => match self.disks.get(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))? {
+            Drainee::Node(id) => self
+                .nodes
+                .get(&id)
+                .ok_or_else(|| refuse(format!("there is no node {id}")))?
+                .name
+                .clone(),
+            Drainee::Disk(id) => match self
+                .disks
+                .get(&id)
+                .ok_or_else(|| refuse(format!("there is no disk {id}")))?
+            {
                 disk if drain && disk.is_out() => {
-                    return Err(refuse(format!("{id} is out of service; replace it, or run 'pulsar disk remove {id}'")));
+                    return Err(refuse(format!(
+                        "{id} is out of service; replace it, or run 'pulsar disk remove {id}'"
+                    )));
                 }
                 _ => id.to_string(),
             },
@@ -65,7 +83,13 @@ impl Config {
         if !is_change {
             return Ok(());
         }
-        let disks = self.disks.keys().copied().filter(|disk| self.covers(drainee, *disk)).collect();
-        self.move_off(&disks, drain).map_err(|why| refuse(format!("cannot drain {name}: {why}")))
+        let disks = self
+            .disks
+            .keys()
+            .copied()
+            .filter(|disk| self.covers(drainee, *disk))
+            .collect();
+        self.move_off(&disks, drain)
+            .map_err(|why| refuse(format!("cannot drain {name}: {why}")))
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariant: the first mirror has the superblock.
 //!
-//! Excludes: where the copies go (`planner`), giving mirrors back (`release`), and deleting a file system (`moves`).
+//! Excludes: where the copies go (`planner`), giving mirrors back (`release`), and deleting a file
+//! system (`moves`).
 
 use super::replay::layout;
 use super::{Applied, Config, Member, MemberState, MirrorInfo, check_name, refuse};
@@ -11,7 +12,11 @@ use crate::ids::{Epoch, FsId, MirrorId};
 impl Config {
     pub(crate) fn check_fs_name(&self, name: &str) -> Result<(), Applied> {
         check_name("file system", name)?;
-        self.fs_named(name).map_or(Ok(()), |(id, _)| Err(refuse(format!("there is a file system named {name:?} already ({id})"))))
+        self.fs_named(name).map_or(Ok(()), |(id, _)| {
+            Err(refuse(format!(
+                "there is a file system named {name:?} already ({id})"
+            )))
+        })
     }
 
     pub(super) fn add_mirrors(&mut self, fs: FsId, plan: Vec<layout::Planned>) -> Vec<MirrorId> {
@@ -20,9 +25,30 @@ impl Config {
             let id = MirrorId(self.next.mirror);
             self.next.mirror += 1;
             // An empty area is a valid older state, so `--accept-loss` can fall back to it.
-            let state = |disk| if self.serves(disk) { MemberState::InSync } else { MemberState::Stale { since: Epoch(1) } };
-            let members = mirror.areas.into_iter().map(|(disk, base)| Member { disk, base, state: state(disk) }).collect();
-            self.mirrors.insert(id, MirrorInfo { fs, blocks: mirror.blocks, members });
+            let state = |disk| {
+                if self.serves(disk) {
+                    MemberState::InSync
+                } else {
+                    MemberState::Stale { since: Epoch(1) }
+                }
+            };
+            let members = mirror
+                .areas
+                .into_iter()
+                .map(|(disk, base)| Member {
+                    disk,
+                    base,
+                    state: state(disk),
+                })
+                .collect();
+            self.mirrors.insert(
+                id,
+                MirrorInfo {
+                    fs,
+                    blocks: mirror.blocks,
+                    members,
+                },
+            );
             ids.push(id);
         }
         ids

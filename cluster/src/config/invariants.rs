@@ -8,61 +8,151 @@ impl Config {
     /// Panics if an invariant of [`crate::config`] does not hold. For tests and the simulator.
     pub fn check_invariants(&self) {
         for (id, mirror) in &self.mirrors {
-            assert!(id.0 > 0 && id.0 < self.next.mirror, "{id}: id was never allocated");
+            assert!(
+                id.0 > 0 && id.0 < self.next.mirror,
+                "{id}: id was never allocated"
+            );
             let fs = self.filesystems.get(&mirror.fs);
-            assert!(fs.is_some_and(|f| f.mirrors.contains(id)), "{id}: not listed by its file system");
+            assert!(
+                fs.is_some_and(|f| f.mirrors.contains(id)),
+                "{id}: not listed by its file system"
+            );
             let stay = mirror.members.iter().filter(|m| self.stays(m.disk));
             // The planner drops a surplus a moment after it has come about.
-            let moving = if self.is_planned() { mirror.members.len() } else { usize::from(self.level >= super::Level::POOL) };
-            assert!(stay.clone().count() <= fs.map_or(0, |f| usize::from(f.copies)) + moving, "{id}: too many copies");
-            assert!(mirror.blocks > 0 && mirror.blocks % REGION_BLOCKS == 0, "{id}: size {}", mirror.blocks);
-            let in_sync: Vec<_> = mirror.members.iter().filter(|m| m.state == MemberState::InSync).collect();
+            let moving = if self.is_planned() {
+                mirror.members.len()
+            } else {
+                usize::from(self.level >= super::Level::POOL)
+            };
+            assert!(
+                stay.clone().count() <= fs.map_or(0, |f| usize::from(f.copies)) + moving,
+                "{id}: too many copies"
+            );
+            assert!(
+                mirror.blocks > 0 && mirror.blocks % REGION_BLOCKS == 0,
+                "{id}: size {}",
+                mirror.blocks
+            );
+            let in_sync: Vec<_> = mirror
+                .members
+                .iter()
+                .filter(|m| m.state == MemberState::InSync)
+                .collect();
             assert!(!in_sync.is_empty(), "{id}: no copy in sync");
             let is_out = in_sync.iter().any(|m| self.disks[&m.disk].is_out());
-            assert!(!is_out || in_sync.len() == 1, "{id}: writes wait for a disk that is out");
+            assert!(
+                !is_out || in_sync.len() == 1,
+                "{id}: writes wait for a disk that is out"
+            );
             let nodes: VecSet<_> = stay.clone().map(|m| self.node_of(m.disk)).collect();
-            assert!(stay.count() <= nodes.len() + if self.can_shrink() { moving } else { 0 }, "{id}: two copies on one node");
+            assert!(
+                stay.count() <= nodes.len() + if self.can_shrink() { moving } else { 0 },
+                "{id}: two copies on one node"
+            );
             let disks: VecSet<_> = mirror.members.iter().map(|m| m.disk).collect();
-            assert_eq!(disks.len(), mirror.members.len(), "{id}: two copies on one disk");
+            assert_eq!(
+                disks.len(),
+                mirror.members.len(),
+                "{id}: two copies on one disk"
+            );
             for member in &mirror.members {
                 let able = self.serves(member.disk);
                 match member.state {
                     MemberState::InSync => {}
-                    MemberState::Stale { since } => assert!(!able && since < self.epoch, "{id}: stale on {}", member.disk),
-                    MemberState::Syncing { since } => assert!(able && since < self.epoch, "{id}: syncing on {}", member.disk),
+                    MemberState::Stale { since } => assert!(
+                        !able && since < self.epoch,
+                        "{id}: stale on {}",
+                        member.disk
+                    ),
+                    MemberState::Syncing { since } => assert!(
+                        able && since < self.epoch,
+                        "{id}: syncing on {}",
+                        member.disk
+                    ),
                 }
             }
         }
         for (id, disk) in &self.disks {
-            assert!(id.0 > 0 && id.0 < self.next.disk && self.nodes.contains_key(&disk.node), "{id}");
+            assert!(
+                id.0 > 0 && id.0 < self.next.disk && self.nodes.contains_key(&disk.node),
+                "{id}"
+            );
             let mut areas: Vec<(u64, u64)> = Vec::new();
             for mirror in self.mirrors.values() {
                 let on_it = mirror.members.iter().filter(|m| m.disk == *id);
                 areas.extend(on_it.map(|m| (m.base, m.base + u64::from(mirror.blocks))));
             }
-            areas.extend(disk.waste.iter().map(|w| (w.base, w.base + u64::from(w.blocks))));
-            assert!(!self.retired.contains(&disk.uuid), "{id}: retired but still listed");
+            areas.extend(
+                disk.waste
+                    .iter()
+                    .map(|w| (w.base, w.base + u64::from(w.blocks))),
+            );
+            assert!(
+                !self.retired.contains(&disk.uuid),
+                "{id}: retired but still listed"
+            );
             areas.sort_unstable();
-            assert!(areas.windows(2).all(|w| w[0].1 <= w[1].0), "{id}: areas overlap");
-            assert!(areas.last().is_none_or(|a| a.1 <= disk.blocks), "{id}: area beyond its end");
+            assert!(
+                areas.windows(2).all(|w| w[0].1 <= w[1].0),
+                "{id}: areas overlap"
+            );
+            assert!(
+                areas.last().is_none_or(|a| a.1 <= disk.blocks),
+                "{id}: area beyond its end"
+            );
         }
         for (id, node) in &self.nodes {
             assert!(id.0 > 0 && id.0 < self.next.node, "{id}");
-            assert!(node.changed <= self.epoch && node.recovered <= self.epoch, "{id}: epochs in the future");
-            assert!(!node.up || node.incarnation > Incarnation(0), "{id}: up without an incarnation");
+            assert!(
+                node.changed <= self.epoch && node.recovered <= self.epoch,
+                "{id}: epochs in the future"
+            );
+            assert!(
+                !node.up || node.incarnation > Incarnation(0),
+                "{id}: up without an incarnation"
+            );
         }
         for (id, fs) in &self.filesystems {
-            assert!(id.0 > 0 && id.0 < self.next.fs && !fs.mirrors.is_empty(), "{id}");
-            assert!(fs.mirrors.iter().all(|m| self.mirrors.get(m).is_some_and(|i| i.fs == *id)), "{id}: lists a foreign mirror");
+            assert!(
+                id.0 > 0 && id.0 < self.next.fs && !fs.mirrors.is_empty(),
+                "{id}"
+            );
+            assert!(
+                fs.mirrors
+                    .iter()
+                    .all(|m| self.mirrors.get(m).is_some_and(|i| i.fs == *id)),
+                "{id}: lists a foreign mirror"
+            );
         }
         let names: VecSet<_> = self.nodes.values().map(|n| &n.name).collect();
         let addrs: VecSet<_> = self.nodes.values().map(|n| &n.addr).collect();
-        assert!(names.len() == self.nodes.len() && addrs.len() == self.nodes.len(), "duplicate name or address");
+        assert!(
+            names.len() == self.nodes.len() && addrs.len() == self.nodes.len(),
+            "duplicate name or address"
+        );
         assert!(self.tokens.len() <= TOKENS_MAX);
         let Drains { nodes, disks } = &self.drains;
-        assert!(nodes.iter().all(|node| self.nodes.contains_key(node)), "a drained node has left");
-        assert!(disks.iter().all(|disk| self.disks.contains_key(disk)), "a drained disk has left");
-        assert!(self.placement.labels.keys().all(|node| self.nodes.contains_key(node)), "a node has left its labels");
-        assert!(self.placement.moves.iter().all(|(id, going)| self.has_both(*id, *going)), "a move has lost a copy");
+        assert!(
+            nodes.iter().all(|node| self.nodes.contains_key(node)),
+            "a drained node has left"
+        );
+        assert!(
+            disks.iter().all(|disk| self.disks.contains_key(disk)),
+            "a drained disk has left"
+        );
+        assert!(
+            self.placement
+                .labels
+                .keys()
+                .all(|node| self.nodes.contains_key(node)),
+            "a node has left its labels"
+        );
+        assert!(
+            self.placement
+                .moves
+                .iter()
+                .all(|(id, going)| self.has_both(*id, *going)),
+            "a move has lost a copy"
+        );
     }
 }

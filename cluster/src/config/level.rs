@@ -1,5 +1,5 @@
-//! The feature level. A daemon stops when it meets a command that it does not know, so a cluster uses a feature only after all its
-//! nodes have reported that level.
+//! The feature level. A daemon stops when it meets a command that it does not know, so a cluster
+//! uses a feature only after all its nodes have reported that level.
 
 use super::{Command, Config, PoolCommand};
 use serde::{Deserialize, Serialize};
@@ -27,10 +27,11 @@ impl Level {
     pub const CALLS: Level = Level(7);
     /// File systems can have snapshots, quotas and the flags of `chattr`.
     pub const SNAPSHOTS: Level = Level(8);
-    /// Snapshots have holds and dates of expiry, replicas have roles, and a restore points back at old blocks.
+    /// Snapshots have holds and dates of expiry, replicas have roles, and a restore points back at
+    /// old blocks.
     pub const HOLDS: Level = Level(9);
-    /// Token messages say which blocks have changed, large writes send their data before they have the token, and
-    /// small replies overtake them.
+    /// Token messages say which blocks have changed, large writes send their data before they have
+    /// the token, and small replies overtake them.
     pub const SHARING: Level = Level(10);
     /// Nodes can have tenancies of directories, and a new quota need not wait for a count.
     pub const TENANCIES: Level = Level(11);

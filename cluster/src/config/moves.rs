@@ -1,6 +1,7 @@
 //! Nodes and disks leave or change their owner, and file systems are deleted.
 //!
-//! These commands only record the wish. The planner then moves the copies, and the last step retires the empty disk.
+//! These commands only record the wish. The planner then moves the copies, and the last step
+//! retires the empty disk.
 
 use super::replay::layout;
 use super::{Applied, Config, DiskHealth, Member, MemberState, MirrorInfo, Waste, refuse};
@@ -17,31 +18,43 @@ impl Config {
     /// Whether a disk or its node is leaving the cluster, or has left it.
     #[must_use]
     pub fn leaves(&self, disk: DiskId) -> bool {
-        self.disks.get(&disk).is_none_or(|d| d.leaving || self.nodes.get(&d.node).is_none_or(|n| n.leaving))
+        self.disks
+            .get(&disk)
+            .is_none_or(|d| d.leaving || self.nodes.get(&d.node).is_none_or(|n| n.leaving))
     }
 
     /// Whether any disk of a node holds a copy.
     #[must_use]
     pub fn has_copies(&self, node: NodeId) -> bool {
-        self.mirrors.values().flat_map(|mirror| &mirror.members).any(|copy| self.node_of(copy.disk) == Some(node))
+        self.mirrors
+            .values()
+            .flat_map(|mirror| &mirror.members)
+            .any(|copy| self.node_of(copy.disk) == Some(node))
     }
 
     /// Mirrors with fewer copies than required. Copies on leaving disks do not count.
     pub fn lacking(&self) -> impl Iterator<Item = MirrorId> + '_ {
-        self.mirrors.iter().filter(|(_, mirror)| self.lacks(mirror) > 0).map(|(id, _)| *id)
+        self.mirrors
+            .iter()
+            .filter(|(_, mirror)| self.lacks(mirror) > 0)
+            .map(|(id, _)| *id)
     }
 
     /// The number of copies that a mirror should have.
     pub(crate) fn wanted(&self, mirror: &MirrorInfo) -> usize {
-        self.filesystems.get(&mirror.fs).map_or(0, |fs| usize::from(fs.copies))
+        self.filesystems
+            .get(&mirror.fs)
+            .map_or(0, |fs| usize::from(fs.copies))
     }
 
     /// The number of copies that a mirror lacks.
     pub(super) fn lacks(&self, mirror: &MirrorInfo) -> usize {
-        self.wanted(mirror).saturating_sub(self.count_copies(mirror, |m| self.stays(m.disk)))
+        self.wanted(mirror)
+            .saturating_sub(self.count_copies(mirror, |m| self.stays(m.disk)))
     }
 
-    /// Counts the selected copies of a mirror. Two copies on one node count as one, because they fail together.
+    /// Counts the selected copies of a mirror. Two copies on one node count as one, because they
+    /// fail together.
     #[must_use]
     pub fn count_copies(&self, mirror: &MirrorInfo, counts: impl Fn(&Member) -> bool) -> usize {
         let copies = mirror.members.iter().filter(|copy| counts(copy));
@@ -49,15 +62,25 @@ impl Config {
         if !self.can_shrink() {
             return copies.count();
         }
-        copies.map(|copy| self.node_of(copy.disk)).collect::<VecSet<_>>().len()
+        copies
+            .map(|copy| self.node_of(copy.disk))
+            .collect::<VecSet<_>>()
+            .len()
     }
 
     /// Adds an empty copy. The caller must start `epoch`.
     pub(super) fn add_copy(&mut self, mirror: MirrorId, disk: DiskId, base: u64, epoch: Epoch) {
         if let Some(mirror) = self.mirrors.get_mut(&mirror) {
-            mirror.members.push(Member { disk, base, state: MemberState::Syncing { since: Epoch(0) } });
+            mirror.members.push(Member {
+                disk,
+                base,
+                state: MemberState::Syncing { since: Epoch(0) },
+            });
         }
-        if let Some(node) = self.node_of(disk).and_then(|node| self.nodes.get_mut(&node)) {
+        if let Some(node) = self
+            .node_of(disk)
+            .and_then(|node| self.nodes.get_mut(&node))
+        {
             // Reports on an earlier copy in the same place must not count.
             node.changed = epoch;
         }
@@ -67,20 +90,34 @@ impl Config {
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         let mut copies = self.mirrors.values().flat_map(|mirror| &mirror.members);
-        copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk))
+        copies.all(|copy| {
+            copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk)
+        })
     }
 
     /// Whether a mirror has all the copies that it needs, in sync and on disks that stay.
     #[must_use]
     pub fn is_complete(&self, mirror: &MirrorInfo) -> bool {
-        let is_good = |copy: &Member| copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk);
+        let is_good = |copy: &Member| {
+            copy.state == MemberState::InSync && self.serves(copy.disk) && self.stays(copy.disk)
+        };
         self.count_copies(mirror, is_good) >= self.wanted(mirror)
     }
 
     /// Removes the leaving disks that hold no copy.
     pub(super) fn retire_empty(&mut self) {
-        let used: VecSet<DiskId> = self.mirrors.values().flat_map(|m| &m.members).map(|m| m.disk).collect();
-        let gone: Vec<DiskId> = self.disks.iter().filter(|(id, d)| d.leaving && !used.contains(id)).map(|(id, _)| *id).collect();
+        let used: VecSet<DiskId> = self
+            .mirrors
+            .values()
+            .flat_map(|m| &m.members)
+            .map(|m| m.disk)
+            .collect();
+        let gone: Vec<DiskId> = self
+            .disks
+            .iter()
+            .filter(|(id, d)| d.leaving && !used.contains(id))
+            .map(|(id, _)| *id)
+            .collect();
         gone.into_iter().for_each(|disk| self.retire(disk));
     }
 
@@ -100,25 +137,46 @@ impl Config {
         self.drains.disks.remove(&disk);
     }
 
-    /// Mirrors that have all their current copies on the selected disks, with the names of their file systems.
+    /// Mirrors that have all their current copies on the selected disks, with the names of their
+    /// file systems.
     #[must_use]
     pub fn only_on(&self, on: impl Fn(DiskId) -> bool) -> Vec<(MirrorId, &str)> {
         let is_current = |m: &&Member| m.state == MemberState::InSync;
-        let only = |mirror: &MirrorInfo| mirror.members.iter().filter(is_current).all(|m| on(m.disk));
+        let only =
+            |mirror: &MirrorInfo| mirror.members.iter().filter(is_current).all(|m| on(m.disk));
         let name = |fs: FsId| self.filesystems.get(&fs).map_or("", |fs| &fs.name);
-        self.mirrors.iter().filter(|(_, m)| only(m)).map(|(id, m)| (*id, name(m.fs))).collect()
+        self.mirrors
+            .iter()
+            .filter(|(_, m)| only(m))
+            .map(|(id, m)| (*id, name(m.fs)))
+            .collect()
     }
 
-    pub(super) fn node_remove(&mut self, id: NodeId, accept_loss: bool) -> Result<Applied, Applied> {
-        let node = self.nodes.get(&id).ok_or_else(|| refuse(format!("there is no node {id}")))?;
+    pub(super) fn node_remove(
+        &mut self,
+        id: NodeId,
+        accept_loss: bool,
+    ) -> Result<Applied, Applied> {
+        let node = self
+            .nodes
+            .get(&id)
+            .ok_or_else(|| refuse(format!("there is no node {id}")))?;
         if node.up {
-            return Err(refuse(format!("{} is up: its copies must move first", node.name)));
+            return Err(refuse(format!(
+                "{} is up: its copies must move first",
+                node.name
+            )));
         }
         if node.voter && !self.nodes.iter().any(|(other, n)| *other != id && n.voter) {
             return Err(refuse(format!("{} is the only voter", node.name)));
         }
         let name = node.name.clone();
-        let disks: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.node == id).map(|(disk, _)| *disk).collect();
+        let disks: VecSet<DiskId> = self
+            .disks
+            .iter()
+            .filter(|(_, d)| d.node == id)
+            .map(|(disk, _)| *disk)
+            .collect();
         let mut promoted = Vec::new();
         for (mirror, fs) in self.only_on(|disk| disks.contains(&disk)) {
             let members = self.mirrors.get(&mirror).map_or(&[][..], |m| &m.members);
@@ -128,17 +186,21 @@ impl Config {
                 MemberState::InSync => Epoch(0),
             };
             let works = |disk| self.disks.get(&disk).is_some_and(|d| !d.is_out());
-            let others = members.iter().filter(|m| !disks.contains(&m.disk) && works(m.disk) && since(m) > Epoch(0));
+            let others = members
+                .iter()
+                .filter(|m| !disks.contains(&m.disk) && works(m.disk) && since(m) > Epoch(0));
             let best = others.max_by_key(|m| (since(m), self.serves(m.disk), m.disk));
             let Some(best) = best else {
                 let text = format!(
-                    "{name} has the only copy of a part of file system {fs}: bring it back, or delete that file system ('pulsar fs delete {fs}')"
+                    "{name} has the only copy of a part of file system {fs}: bring it back, or \
+                     delete that file system ('pulsar fs delete {fs}')"
                 );
                 return Err(refuse(text));
             };
             if !accept_loss {
                 let text = format!(
-                    "{name} has the only current copy of a part of file system {fs}: bring it back. If it is gone for good, '--accept-loss' continues with an older copy"
+                    "{name} has the only current copy of a part of file system {fs}: bring it \
+                     back. If it is gone for good, '--accept-loss' continues with an older copy"
                 );
                 return Err(refuse(text));
             }
@@ -150,7 +212,8 @@ impl Config {
             for member in members.into_iter().flatten() {
                 member.state = match member.state {
                     _ if member.disk == disk => MemberState::InSync,
-                    // The other copies may have writes that the promoted one lacks, so resync must compare everything.
+                    // The other copies may have writes that the promoted one lacks, so resync must
+                    // compare everything.
                     MemberState::Stale { .. } => MemberState::Stale { since: Epoch(0) },
                     MemberState::Syncing { .. } => MemberState::Syncing { since: Epoch(0) },
                     MemberState::InSync => MemberState::InSync,
@@ -171,9 +234,15 @@ impl Config {
         Ok(Applied::Ok)
     }
 
-    /// Makes this node the only voter and marks all others as down. Used when a majority of the voters is lost for good.
+    /// Makes this node the only voter and marks all others as down. Used when a majority of the
+    /// voters is lost for good.
     pub fn go_on_with(&mut self, me: NodeId) {
-        let others: Vec<_> = self.nodes.iter().filter(|(id, n)| **id != me && n.up).map(|(id, n)| (*id, n.incarnation)).collect();
+        let others: Vec<_> = self
+            .nodes
+            .iter()
+            .filter(|(id, n)| **id != me && n.up)
+            .map(|(id, n)| (*id, n.incarnation))
+            .collect();
         let _ = self.nodes_down(&others, super::NodeInfo::has_recovered);
         for (id, node) in &mut self.nodes {
             node.voter = *id == me;
@@ -182,14 +251,28 @@ impl Config {
     }
 
     pub(super) fn node_leave(&mut self, id: NodeId, leave: bool) -> Result<Applied, Applied> {
-        let others = self.nodes.iter().any(|(other, n)| *other != id && n.up && !n.leaving);
-        let node = self.nodes.get_mut(&id).ok_or_else(|| refuse(format!("there is no node {id}")))?;
+        let others = self
+            .nodes
+            .iter()
+            .any(|(other, n)| *other != id && n.up && !n.leaving);
+        let node = self
+            .nodes
+            .get_mut(&id)
+            .ok_or_else(|| refuse(format!("there is no node {id}")))?;
         if leave && !others {
-            return Err(refuse(format!("{} cannot leave: no other node is up that stays", node.name)));
+            return Err(refuse(format!(
+                "{} cannot leave: no other node is up that stays",
+                node.name
+            )));
         }
         let was = std::mem::replace(&mut node.leaving, leave);
         let name = node.name.clone();
-        let on: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.node == id).map(|(disk, _)| *disk).collect();
+        let on: VecSet<DiskId> = self
+            .disks
+            .iter()
+            .filter(|(_, d)| d.node == id)
+            .map(|(disk, _)| *disk)
+            .collect();
         let moved = self.move_off(&on, leave);
         if let Err(why) = moved {
             if let Some(node) = self.nodes.get_mut(&id) {
@@ -201,7 +284,10 @@ impl Config {
     }
 
     pub(super) fn disk_leave(&mut self, id: DiskId, leave: bool) -> Result<Applied, Applied> {
-        let disk = self.disks.get_mut(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
+        let disk = self
+            .disks
+            .get_mut(&id)
+            .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         let was = std::mem::replace(&mut disk.leaving, leave);
         let moved = self.move_off(&VecSet::from([id]), leave);
         if let Err(why) = moved {
@@ -214,13 +300,21 @@ impl Config {
     }
 
     pub(super) fn disk_adopt(&mut self, id: DiskId, to: NodeId) -> Result<Applied, Applied> {
-        let disk = self.disks.get(&id).ok_or_else(|| refuse(format!("there is no disk {id}")))?;
+        let disk = self
+            .disks
+            .get(&id)
+            .ok_or_else(|| refuse(format!("there is no disk {id}")))?;
         if !self.nodes.get(&to).is_some_and(|n| n.up) {
             return Err(refuse(format!("{to} is not up")));
         }
         if self.serves(id) {
-            let owner = self.nodes.get(&disk.node).map_or("another node", |n| &n.name);
-            return Err(refuse(format!("{id} is in use on {owner}: stop pulsard there first")));
+            let owner = self
+                .nodes
+                .get(&disk.node)
+                .map_or("another node", |n| &n.name);
+            return Err(refuse(format!(
+                "{id} is in use on {owner}: stop pulsard there first"
+            )));
         }
         let failed = disk.health == DiskHealth::Failed;
         if !disk.is_out() {
@@ -230,10 +324,16 @@ impl Config {
             (disk.node, disk.health, disk.leaving) = (to, DiskHealth::Missing, false);
         }
         if failed {
-            // A failed disk cannot be trusted, so its copies are compared in full. A last current copy stays in sync, because
-            // there is no other.
-            let copies = self.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|m| m.disk == id);
-            copies.filter(|m| m.state != MemberState::InSync).for_each(|m| m.state = MemberState::Stale { since: Epoch(0) });
+            // A failed disk cannot be trusted, so its copies are compared in full. A last current
+            // copy stays in sync, because there is no other.
+            let copies = self
+                .mirrors
+                .values_mut()
+                .flat_map(|m| &mut m.members)
+                .filter(|m| m.disk == id);
+            copies
+                .filter(|m| m.state != MemberState::InSync)
+                .for_each(|m| m.state = MemberState::Stale { since: Epoch(0) });
         }
         self.disk_found(id)?;
         // If the node already has a copy of the same mirror, the more complete one stays.
@@ -244,12 +344,22 @@ impl Config {
     }
 
     pub(super) fn clear_free_space(&mut self, disk: DiskId) -> Applied {
-        let free = layout::free_space_on(self, |other| other == disk).into_iter().filter(|piece| piece.regions > 0);
+        let free = layout::free_space_on(self, |other| other == disk)
+            .into_iter()
+            .filter(|piece| piece.regions > 0);
         let mut areas = Vec::new();
         for piece in free {
             for first in (0..piece.regions).step_by(layout::AREA_REGIONS_MAX as usize) {
-                let blocks = (piece.regions - first).min(layout::AREA_REGIONS_MAX) as u32 * REGION_BLOCKS;
-                areas.push((disk, Waste { mirror: MirrorId(0), base: piece.base + first * u64::from(REGION_BLOCKS), blocks }));
+                let blocks =
+                    (piece.regions - first).min(layout::AREA_REGIONS_MAX) as u32 * REGION_BLOCKS;
+                areas.push((
+                    disk,
+                    Waste {
+                        mirror: MirrorId(0),
+                        base: piece.base + first * u64::from(REGION_BLOCKS),
+                        blocks,
+                    },
+                ));
             }
         }
         if !areas.is_empty() {
@@ -260,7 +370,10 @@ impl Config {
     }
 
     pub(super) fn area_cleared(&mut self, disk: DiskId, area: &Waste) -> Result<Applied, Applied> {
-        let info = self.disks.get_mut(&disk).ok_or_else(|| refuse(format!("there is no disk {disk}")))?;
+        let info = self
+            .disks
+            .get_mut(&disk)
+            .ok_or_else(|| refuse(format!("there is no disk {disk}")))?;
         if info.waste.extract_if(.., |waste| waste == area).count() > 0 {
             self.count_cleared(disk);
         }
@@ -268,7 +381,10 @@ impl Config {
     }
 
     pub(super) fn fs_delete(&mut self, id: FsId) -> Result<Applied, Applied> {
-        let fs = self.filesystems.remove(&id).ok_or_else(|| refuse(format!("there is no file system {id}")))?;
+        let fs = self
+            .filesystems
+            .remove(&id)
+            .ok_or_else(|| refuse(format!("there is no file system {id}")))?;
         self.pool.limits.remove(&id);
         self.pool.reserves.remove(&id);
         self.snapshots.remove(&id);
@@ -285,8 +401,19 @@ impl Config {
         let mut left = Vec::new();
         for id in mirrors {
             self.forget_reverted(id);
-            let Some(mirror) = self.mirrors.remove(&id) else { continue };
-            left.extend(mirror.members.iter().map(|m| (m.disk, Waste { mirror: id, base: m.base, blocks: mirror.blocks })));
+            let Some(mirror) = self.mirrors.remove(&id) else {
+                continue;
+            };
+            left.extend(mirror.members.iter().map(|m| {
+                (
+                    m.disk,
+                    Waste {
+                        mirror: id,
+                        base: m.base,
+                        blocks: mirror.blocks,
+                    },
+                )
+            }));
         }
         self.note_waste(left);
     }

@@ -5,7 +5,8 @@ use crate::VecSet;
 use crate::ids::{Epoch, Incarnation, NodeId};
 
 impl NodeInfo {
-    /// A node that has just come up has not yet reported whether its disks were rolled back (`DiskBehind`).
+    /// A node that has just come up has not yet reported whether its disks were rolled back
+    /// (`DiskBehind`).
     pub(super) fn has_recovered(&self) -> bool {
         self.recovered >= self.changed
     }
@@ -15,33 +16,66 @@ impl Config {
     pub(super) fn node_join(&mut self, name: &str, addr: &str) -> Result<Applied, Applied> {
         check_name("node", name)?;
         if addr.is_empty() || addr.len() > 255 {
-            return Err(refuse(format!("{addr:?} is not an address of the form host:port")));
+            return Err(refuse(format!(
+                "{addr:?} is not an address of the form host:port"
+            )));
         }
         for (id, node) in &self.nodes {
-            if node.name == name && node.addr == addr && node.changed == Epoch(0) && node.incarnation == Incarnation(0) {
-                // The reply to its first join was lost, and the node joins again. It was never up, so no other machine uses
-                // this id.
+            if node.name == name
+                && node.addr == addr
+                && node.changed == Epoch(0)
+                && node.incarnation == Incarnation(0)
+            {
+                // The reply to its first join was lost, and the node joins again. It was never up,
+                // so no other machine uses this id.
                 return Ok(Applied::Node(*id));
             }
             if node.name == name {
-                return Err(refuse(format!("a node named {name:?} is a member already ({id}, at {})", node.addr)));
+                return Err(refuse(format!(
+                    "a node named {name:?} is a member already ({id}, at {})",
+                    node.addr
+                )));
             }
             if node.addr == addr {
-                return Err(refuse(format!("{} ({id}) already uses the address {addr}", node.name)));
+                return Err(refuse(format!(
+                    "{} ({id}) already uses the address {addr}",
+                    node.name
+                )));
             }
         }
         let id = NodeId(self.next.node);
         self.next.node += 1;
-        self.nodes.insert(id, NodeInfo { name: name.to_owned(), addr: addr.to_owned(), ..NodeInfo::default() });
+        self.nodes.insert(
+            id,
+            NodeInfo {
+                name: name.to_owned(),
+                addr: addr.to_owned(),
+                ..NodeInfo::default()
+            },
+        );
         Ok(Applied::Node(id))
     }
 
-    pub(super) fn node_up(&mut self, id: NodeId, incarnation: Incarnation, addr: &str) -> Result<Applied, Applied> {
-        if let Some((other, _)) = self.nodes.iter().find(|(other, n)| **other != id && n.addr == addr) {
-            return Err(refuse(format!("{id} cannot be at {addr}: that is the address of {other}")));
+    pub(super) fn node_up(
+        &mut self,
+        id: NodeId,
+        incarnation: Incarnation,
+        addr: &str,
+    ) -> Result<Applied, Applied> {
+        if let Some((other, _)) = self
+            .nodes
+            .iter()
+            .find(|(other, n)| **other != id && n.addr == addr)
+        {
+            return Err(refuse(format!(
+                "{id} cannot be at {addr}: that is the address of {other}"
+            )));
         }
         let next = self.epoch.next();
-        let node = self.nodes.get_mut(&id).ok_or_else(|| refuse(format!("there is no node {id}")))?;
+        let node = self
+            .nodes
+            .get_mut(&id)
+            .ok_or_else(|| refuse(format!("there is no node {id}")))?;
         if incarnation <= node.incarnation {
             return Err(refuse(format!(
                 "{id} has already started as a later incarnation ({} >= {incarnation})",
@@ -67,10 +101,18 @@ impl Config {
     ) -> Result<Applied, Applied> {
         let down: VecSet<NodeId> = nodes
             .iter()
-            .filter(|(id, incarnation)| self.nodes.get(id).is_some_and(|n| n.incarnation <= *incarnation))
+            .filter(|(id, incarnation)| {
+                self.nodes
+                    .get(id)
+                    .is_some_and(|n| n.incarnation <= *incarnation)
+            })
             .map(|(id, _)| *id)
             .collect();
-        let newly: Vec<NodeId> = down.iter().copied().filter(|id| self.nodes.get(id).is_some_and(|n| n.up)).collect();
+        let newly: Vec<NodeId> = down
+            .iter()
+            .copied()
+            .filter(|id| self.nodes.get(id).is_some_and(|n| n.up))
+            .collect();
         let next = self.epoch.next();
         for id in &newly {
             if let Some(node) = self.nodes.get_mut(id) {
@@ -78,7 +120,12 @@ impl Config {
                 node.changed = next;
             }
         }
-        let is_good = |config: &Config, disk: &DiskInfo| config.nodes.get(&disk.node).is_some_and(|n| n.up && trusted(n));
+        let is_good = |config: &Config, disk: &DiskInfo| {
+            config
+                .nodes
+                .get(&disk.node)
+                .is_some_and(|n| n.up && trusted(n))
+        };
         let dropped = self.demote(|_, disk| down.contains(&disk.node), is_good);
         if dropped || !newly.is_empty() {
             self.epoch = next;
@@ -88,9 +135,14 @@ impl Config {
 
     pub(super) fn set_voter(&mut self, id: NodeId, voter: bool) -> Result<Applied, Applied> {
         let others = self.nodes.iter().any(|(other, n)| *other != id && n.voter);
-        let node = self.nodes.get_mut(&id).ok_or_else(|| refuse(format!("there is no node {id}")))?;
+        let node = self
+            .nodes
+            .get_mut(&id)
+            .ok_or_else(|| refuse(format!("there is no node {id}")))?;
         if !voter && node.voter && !others {
-            return Err(refuse(format!("{id} is the only voter; make another node a voter first")));
+            return Err(refuse(format!(
+                "{id} is the only voter; make another node a voter first"
+            )));
         }
         node.voter = voter;
         Ok(Applied::Ok)

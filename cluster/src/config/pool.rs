@@ -1,13 +1,18 @@
-//! The pool: all space of the disks that no mirror has. A pooled file system takes mirrors from it as it fills.
+//! The pool: all space of the disks that no mirror has. A pooled file system takes mirrors from it
+//! as it fills.
 //!
 //! Invariants:
 //! - A pooled file system never has more space than its limit, rounded up to a region.
 //! - It can grow while nodes are down. Copies on those nodes begin as stale.
 //!
-//! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`), shrinking (`release`).
+//! Excludes: when to grow (`sld` asks when it finds no free region), where copies go (`planner`),
+//! shrinking (`release`).
 
 use super::replay::layout;
-use super::{Applied, Config, DiskHealth, Drainee, FsInfo, Level, RetentionCommand, SnapshotCommand, Step, refuse};
+use super::{
+    Applied, Config, DiskHealth, Drainee, FsInfo, Level, RetentionCommand, SnapshotCommand, Step,
+    refuse,
+};
 use crate::ids::{DiskId, Epoch, FsId, MirrorId, NodeId, REGION_BLOCKS, Revision};
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
@@ -19,7 +24,8 @@ pub(crate) const REGION: u64 = REGION_BLOCKS as u64;
 /// The settings of the pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// The pooled file systems, with their limits in blocks. For all others, both the reserve and the limit equal the size.
+    /// The pooled file systems, with their limits in blocks. For all others, both the reserve and
+    /// the limit equal the size.
     pub limits: VecMap<FsId, Option<u64>>,
     /// Whether an administrator has stopped the balancing.
     pub is_stopped: bool,
@@ -53,7 +59,8 @@ pub enum PoolCommand {
         /// Its limit in blocks.
         limit: Option<u64>,
     },
-    /// Gives a file system more mirrors, in a new epoch. Ignored unless it has this many, because several nodes may ask at once.
+    /// Gives a file system more mirrors, in a new epoch. Ignored unless it has this many, because
+    /// several nodes may ask at once.
     Extend(FsId, u32),
     /// Sets a file system's limit in blocks, and makes it a pooled one.
     SetLimit(FsId, Option<u64>),
@@ -65,38 +72,48 @@ pub enum PoolCommand {
     Balance,
     /// Stops the balancing after the current move, or continues it.
     StopBalance(bool),
-    /// These nodes know this command and those below. The cluster accepts them from now on, unless it has other nodes.
+    /// These nodes know this command and those below. The cluster accepts them from now on, unless
+    /// it has other nodes.
     EnableShrinking(VecSet<NodeId>),
-    /// Gives empty mirrors back to the pool. Begins a new revision even without mirrors, which ends the nodes' promises.
+    /// Gives empty mirrors back to the pool. Begins a new revision even without mirrors, which ends
+    /// the nodes' promises.
     Release {
-        /// The revision for which all nodes have promised not to use the mirrors. Any other one ignores the command.
+        /// The revision for which all nodes have promised not to use the mirrors. Any other one
+        /// ignores the command.
         revision: Revision,
         /// The mirrors. The command skips those that are not [`Config::releasable`].
         mirrors: VecSet<MirrorId>,
     },
-    /// Moves all copies off a node or a disk, which stays in the cluster. `false` lets it take copies again.
+    /// Moves all copies off a node or a disk, which stays in the cluster. `false` lets it take
+    /// copies again.
     Drain(Drainee, bool),
-    /// These nodes know this command and those below. See [`Config::has_safeguards`]. Refused if the cluster has other nodes.
+    /// These nodes know this command and those below. See [`Config::has_safeguards`]. Refused if
+    /// the cluster has other nodes.
     EnableSafeguards(VecSet<NodeId>),
-    /// A repair that began in this epoch has ended. The mirrors that had reverted by then are no longer suspect.
+    /// A repair that began in this epoch has ended. The mirrors that had reverted by then are no
+    /// longer suspect.
     Repaired(FsId, Epoch),
     /// An administrator has acknowledged that mirrors have reverted, up to this epoch.
     Acknowledge(Epoch),
-    /// These nodes know a level from [`Level::PLANNER`] on. The cluster has it from now on, unless it has other nodes.
+    /// These nodes know a level from [`Level::PLANNER`] on. The cluster has it from now on, unless
+    /// it has other nodes.
     Raise(Level, VecSet<NodeId>),
-    /// Takes all the steps of a plan in one new revision, or none. Refused unless the planner saw this revision.
+    /// Takes all the steps of a plan in one new revision, or none. Refused unless the planner saw
+    /// this revision.
     Steps(Revision, Vec<Step>),
     /// Gives a node a label with this key, or removes it.
     Label(NodeId, String, Option<String>),
     /// Sets the key of the labels that must differ between the copies of a file system.
     SetSpread(FsId, Option<String>),
-    /// Sets the number of blocks that no trim takes from a file system. It needs [`Level::REVISIONS`].
+    /// Sets the number of blocks that no trim takes from a file system. It needs
+    /// [`Level::REVISIONS`].
     SetReserve(FsId, u64),
     /// Changes the snapshots of a file system. It needs [`Level::SNAPSHOTS`].
     Snapshots(FsId, SnapshotCommand),
     /// Changes how long the snapshots of a file system stay. It needs [`Level::HOLDS`].
     Retention(FsId, RetentionCommand),
-    /// Changes the role of a file system, or the options of its replications. It needs [`Level::HOLDS`].
+    /// Changes the role of a file system, or the options of its replications. It needs
+    /// [`Level::HOLDS`].
     Sites(FsId, super::SiteCommand),
     /// Changes the tenancies of a file system. It needs [`Level::TENANCIES`].
     Tenancies(FsId, super::TenancyCommand),
@@ -107,7 +124,10 @@ pub(crate) fn capacity(free_space: &VecMap<NodeId, u64>, copies: usize) -> u64 {
     let mut free_space: Vec<u64> = free_space.values().copied().collect();
     free_space.sort_unstable_by_key(|regions| Reverse(*regions));
     // Each of the largest nodes holds at most one copy, so the others must hold the rest.
-    (0..copies).map(|largest| free_space.iter().skip(largest).sum::<u64>() / (copies - largest) as u64).min().unwrap_or(0)
+    (0..copies)
+        .map(|largest| free_space.iter().skip(largest).sum::<u64>() / (copies - largest) as u64)
+        .min()
+        .unwrap_or(0)
 }
 
 impl Config {
@@ -119,12 +139,20 @@ impl Config {
 
     /// Whether new mirrors may use a disk, now or when it is back.
     pub(crate) fn is_pooled(&self, disk: DiskId) -> bool {
-        self.stays(disk) && self.disks.get(&disk).is_some_and(|disk| disk.health != DiskHealth::Failed)
+        self.stays(disk)
+            && self
+                .disks
+                .get(&disk)
+                .is_some_and(|disk| disk.health != DiskHealth::Failed)
     }
 
     /// The number of disks in the pool, and their average number of regions.
     pub(crate) fn average_disk(&self) -> (u64, u64) {
-        let sizes = self.disks.iter().filter(|(id, _)| self.is_pooled(**id)).map(|(_, disk)| disk.blocks / REGION);
+        let sizes = self
+            .disks
+            .iter()
+            .filter(|(id, _)| self.is_pooled(**id))
+            .map(|(_, disk)| disk.blocks / REGION);
         let count = sizes.clone().count().max(1) as u64;
         (count, sizes.sum::<u64>() / count)
     }
@@ -132,7 +160,11 @@ impl Config {
     /// The number of blocks that a file system has now.
     #[must_use]
     pub fn size_of(&self, fs: FsId) -> u64 {
-        self.mirrors.values().filter(|mirror| mirror.fs == fs).map(|mirror| u64::from(mirror.blocks)).sum()
+        self.mirrors
+            .values()
+            .filter(|mirror| mirror.fs == fs)
+            .map(|mirror| u64::from(mirror.blocks))
+            .sum()
     }
 
     /// The limit of a file system in blocks. The outer `None` means that it is not pooled.
@@ -144,15 +176,24 @@ impl Config {
     /// The number of blocks that no trim takes from a file system.
     #[must_use]
     pub fn reserve_of(&self, fs: FsId) -> u64 {
-        if self.limit_of(fs).is_some() { self.pool.reserves.get(&fs).copied().unwrap_or(0) } else { self.size_of(fs) }
+        if self.limit_of(fs).is_some() {
+            self.pool.reserves.get(&fs).copied().unwrap_or(0)
+        } else {
+            self.size_of(fs)
+        }
     }
 
     fn set_reserve(&mut self, fs: FsId, reserve: u64) -> Result<(), Applied> {
         let name = self.filesystem(fs)?.name.clone();
         let reserve = reserve.div_ceil(REGION).saturating_mul(REGION);
-        let limit = self.limit_of(fs).unwrap_or(Some(self.size_of(fs).max(reserve)));
+        let limit = self
+            .limit_of(fs)
+            .unwrap_or(Some(self.size_of(fs).max(reserve)));
         if let Some(limit) = limit.filter(|limit| limit.div_ceil(REGION) < reserve / REGION) {
-            return Err(refuse(format!("{name} has a limit of {} MiB; raise it first, or reserve less", limit / 256)));
+            return Err(refuse(format!(
+                "{name} has a limit of {} MiB; raise it first, or reserve less",
+                limit / 256
+            )));
         }
         self.pool.limits.insert(fs, limit);
         self.pool.reserves.insert(fs, reserve);
@@ -161,7 +202,12 @@ impl Config {
 
     /// The number of further regions that the limit of a pooled file system allows.
     pub(crate) fn allowed_regions(&self, fs: FsId) -> Option<u64> {
-        Some(self.limit_of(fs)?.unwrap_or(u64::MAX).saturating_sub(self.size_of(fs)).div_ceil(REGION))
+        Some(
+            self.limit_of(fs)?
+                .unwrap_or(u64::MAX)
+                .saturating_sub(self.size_of(fs))
+                .div_ceil(REGION),
+        )
     }
 
     pub(super) fn apply_to_pool(&mut self, command: &PoolCommand) -> Result<Applied, Applied> {
@@ -174,19 +220,37 @@ impl Config {
     fn change_pool(&mut self, command: &PoolCommand) -> Result<Applied, Applied> {
         match command {
             PoolCommand::Enable(nodes) if self.nodes.keys().eq(nodes) => {
-                self.returns = nodes.iter().map(|node| (*node, self.up_since(*node))).collect();
+                self.returns = nodes
+                    .iter()
+                    .map(|node| (*node, self.up_since(*node)))
+                    .collect();
                 self.level = self.level.max(Level::POOL);
             }
-            _ if self.level < Level::POOL => return Err(refuse("not all nodes have reported a version with the pool yet")),
+            _ if self.level < Level::POOL => {
+                return Err(refuse(
+                    "not all nodes have reported a version with the pool yet",
+                ));
+            }
             PoolCommand::Enable(_) => {}
-            PoolCommand::Create { name, uuid, copies, limit } => {
+            PoolCommand::Create {
+                name,
+                uuid,
+                copies,
+                limit,
+            } => {
                 self.check_fs_name(name)?;
                 layout::plan(self, *copies, Some(1)).map_err(refuse)?;
                 let fs = FsId(self.next.fs);
                 self.next.fs += 1;
                 self.filesystems.insert(
                     fs,
-                    FsInfo { name: name.clone(), uuid: *uuid, copies: *copies, mirrors: Vec::new(), formatted: false },
+                    FsInfo {
+                        name: name.clone(),
+                        uuid: *uuid,
+                        copies: *copies,
+                        mirrors: Vec::new(),
+                        formatted: false,
+                    },
                 );
                 self.pool.limits.insert(fs, *limit);
                 return self.extend(fs).map(|()| Applied::Fs(fs));
@@ -200,7 +264,8 @@ impl Config {
                 let (size, name) = (self.size_of(*fs), &self.filesystem(*fs)?.name);
                 if limit.is_some_and(|limit| limit.div_ceil(REGION) < size / REGION) {
                     return Err(refuse(format!(
-                        "{name} has taken {} MiB from the pool, and cannot shrink; choose at least that",
+                        "{name} has taken {} MiB from the pool, and cannot shrink; choose at \
+                         least that",
                         size / 256
                     )));
                 }
@@ -213,25 +278,47 @@ impl Config {
             }
             PoolCommand::Balance => self.balance(),
             PoolCommand::StopBalance(stop) => self.pool.is_stopped = *stop,
-            PoolCommand::EnableShrinking(nodes) if self.nodes.keys().eq(nodes) => self.level = self.level.max(Level::SHRINKING),
-            _ if !self.can_shrink() => return Err(refuse("not all nodes have reported a version that can trim and drain yet")),
+            PoolCommand::EnableShrinking(nodes) if self.nodes.keys().eq(nodes) => {
+                self.level = self.level.max(Level::SHRINKING)
+            }
+            _ if !self.can_shrink() => {
+                return Err(refuse(
+                    "not all nodes have reported a version that can trim and drain yet",
+                ));
+            }
             PoolCommand::EnableShrinking(_) => {}
             PoolCommand::Release { revision, mirrors } => self.release(*revision, mirrors),
             PoolCommand::Drain(drainee, drain) => self.drain(*drainee, *drain)?,
-            PoolCommand::EnableSafeguards(nodes) if self.nodes.keys().eq(nodes) => self.enable_safeguards(),
-            _ if !self.has_safeguards() => return Err(refuse("not all nodes have reported a version with the safeguards yet")),
+            PoolCommand::EnableSafeguards(nodes) if self.nodes.keys().eq(nodes) => {
+                self.enable_safeguards()
+            }
+            _ if !self.has_safeguards() => {
+                return Err(refuse(
+                    "not all nodes have reported a version with the safeguards yet",
+                ));
+            }
             PoolCommand::EnableSafeguards(_) => {}
             PoolCommand::Repaired(fs, began) => self.note_repaired(*fs, *began),
             PoolCommand::Acknowledge(upto) => self.note_acknowledged(*upto),
-            PoolCommand::Raise(level, nodes) if self.nodes.keys().eq(nodes) && *level <= Level::OWN => {
+            PoolCommand::Raise(level, nodes)
+                if self.nodes.keys().eq(nodes) && *level <= Level::OWN =>
+            {
                 self.level = self.level.max(*level);
             }
-            _ if !self.is_planned() => return Err(refuse("not all nodes have reported a version with the planner yet")),
+            _ if !self.is_planned() => {
+                return Err(refuse(
+                    "not all nodes have reported a version with the planner yet",
+                ));
+            }
             PoolCommand::Raise(..) => {}
             PoolCommand::Steps(revision, steps) => return self.take_steps(*revision, steps),
             PoolCommand::Label(node, key, value) => self.label(*node, key, value.as_deref())?,
             PoolCommand::SetSpread(fs, key) => self.set_spread(*fs, key.as_deref())?,
-            _ if self.level < Level::REVISIONS => return Err(refuse("not all nodes have reported a version with reserves yet")),
+            _ if self.level < Level::REVISIONS => {
+                return Err(refuse(
+                    "not all nodes have reported a version with reserves yet",
+                ));
+            }
             PoolCommand::SetReserve(fs, reserve) => self.set_reserve(*fs, *reserve)?,
             PoolCommand::Snapshots(fs, command) => self.change_snapshots(*fs, command)?,
             PoolCommand::Retention(fs, command) => self.change_retention(*fs, command)?,
@@ -242,7 +329,9 @@ impl Config {
     }
 
     pub(super) fn filesystem(&mut self, fs: FsId) -> Result<&mut FsInfo, Applied> {
-        self.filesystems.get_mut(&fs).ok_or_else(|| refuse(format!("there is no file system {fs}")))
+        self.filesystems
+            .get_mut(&fs)
+            .ok_or_else(|| refuse(format!("there is no file system {fs}")))
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A file system keeps its first mirror, which has the superblock, and its reserve.
-//! - A release takes effect only in the revision for which the nodes have given their promises, and it ends that revision.
+//! - A release takes effect only in the revision for which the nodes have given their promises, and
+//!   it ends that revision.
 //!
 //! Excludes: the proof that a mirror is empty (`sld`), and the time of a release (`node`).
 
@@ -11,25 +12,46 @@ use crate::VecSet;
 use crate::ids::{FsId, MirrorId, Revision};
 
 impl Config {
-    /// The mirrors that a file system can give back if they are empty. Every copy must be able to confirm that.
+    /// The mirrors that a file system can give back if they are empty. Every copy must be able to
+    /// confirm that.
     #[must_use]
     pub fn releasable(&self, fs: FsId) -> VecSet<MirrorId> {
         let info = self.filesystems.get(&fs).filter(|info| info.formatted);
         let surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
         let is_settled = |id: &MirrorId| {
-            let mut copies = self.mirrors.get(id).into_iter().flat_map(|mirror| &mirror.members);
-            !self.has_reverted(*id) && copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
+            let mut copies = self
+                .mirrors
+                .get(id)
+                .into_iter()
+                .flat_map(|mirror| &mirror.members);
+            !self.has_reverted(*id)
+                && copies.all(|copy| copy.state == MemberState::InSync && self.serves(copy.disk))
         };
         let fits = |id: &MirrorId| self.blocks_in(&[*id].into()) <= surplus;
-        info.into_iter().flat_map(|info| &info.mirrors).skip(1).copied().filter(is_settled).filter(fits).collect()
+        info.into_iter()
+            .flat_map(|info| &info.mirrors)
+            .skip(1)
+            .copied()
+            .filter(is_settled)
+            .filter(fits)
+            .collect()
     }
 
     /// Selects the newest of these mirrors that a file system can give back together.
     #[must_use]
     pub fn releasable_of(&self, fs: FsId, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
         let mut surplus = self.size_of(fs).saturating_sub(self.reserve_of(fs));
-        let fits = |id: &MirrorId| surplus.checked_sub(self.blocks_in(&[*id].into())).map(|left| surplus = left).is_some();
-        (&self.releasable(fs) & mirrors).into_iter().rev().filter(fits).collect()
+        let fits = |id: &MirrorId| {
+            surplus
+                .checked_sub(self.blocks_in(&[*id].into()))
+                .map(|left| surplus = left)
+                .is_some()
+        };
+        (&self.releasable(fs) & mirrors)
+            .into_iter()
+            .rev()
+            .filter(fits)
+            .collect()
     }
 
     /// Whether a mirror once existed, and has gone back to the pool.
@@ -41,20 +63,32 @@ impl Config {
     /// The number of blocks in these mirrors.
     #[must_use]
     pub fn blocks_in(&self, mirrors: &VecSet<MirrorId>) -> u64 {
-        mirrors.iter().filter_map(|id| self.mirrors.get(id)).map(|mirror| u64::from(mirror.blocks)).sum()
+        mirrors
+            .iter()
+            .filter_map(|id| self.mirrors.get(id))
+            .map(|mirror| u64::from(mirror.blocks))
+            .sum()
     }
 
     /// Whether any node is zeroing the area of a former copy.
     pub(crate) fn is_zeroing(&self) -> bool {
-        self.disks.iter().any(|(id, disk)| self.serves(*id) && !disk.waste.is_empty())
+        self.disks
+            .iter()
+            .any(|(id, disk)| self.serves(*id) && !disk.waste.is_empty())
     }
 
     /// The end of a message about a lack of space, if more space will soon be free.
     pub(crate) fn zeroing_advice(&self) -> String {
-        let areas = self.disks.iter().filter(|(id, _)| self.serves(**id)).flat_map(|(_, disk)| &disk.waste);
+        let areas = self
+            .disks
+            .iter()
+            .filter(|(id, _)| self.serves(**id))
+            .flat_map(|(_, disk)| &disk.waste);
         match areas.map(|area| u64::from(area.blocks) / 256).sum::<u64>() {
             0 => String::new(),
-            mib => format!(". The nodes are still zeroing {mib} MiB of old copies; try again in some minutes"),
+            mib => format!(
+                ". The nodes are still zeroing {mib} MiB of old copies; try again in some minutes"
+            ),
         }
     }
 
@@ -62,7 +96,11 @@ impl Config {
         if revision != self.revision() {
             return;
         }
-        let gone: Vec<MirrorId> = self.filesystems.keys().flat_map(|fs| self.releasable_of(*fs, mirrors)).collect();
+        let gone: Vec<MirrorId> = self
+            .filesystems
+            .keys()
+            .flat_map(|fs| self.releasable_of(*fs, mirrors))
+            .collect();
         for fs in self.filesystems.values_mut() {
             fs.mirrors.retain(|mirror| !gone.contains(mirror));
         }

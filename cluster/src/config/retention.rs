@@ -1,20 +1,26 @@
-//! Says how long snapshots stay: their holds, their dates of expiry, and a schedule's pause and time of day.
+//! Says how long snapshots stay: their holds, their dates of expiry, and a schedule's pause and
+//! time of day.
 //!
 //! Invariants:
-//! - No command here deletes a snapshot that an administrator holds. Only an administrator deletes one that a daemon holds.
+//! - No command here deletes a snapshot that an administrator holds. Only an administrator deletes
+//!   one that a daemon holds.
 //! - A replication's snapshot gets its date only when both sites have a later one.
 //! - Each hold and each date belongs to a snapshot that exists.
 //!
 //! Excludes: choosing the snapshots to delete, and reading the clock (`node`).
 
 use super::snapshots::NO_SLOT;
-use super::{Applied, Attempt, Config, Level, Life, Origin, SNAPSHOTS_MAX, Schedule, Snapshot, SnapshotPoint, TimeOfDay, Title};
+use super::{
+    Applied, Attempt, Config, Level, Life, Origin, SNAPSHOTS_MAX, Schedule, Snapshot,
+    SnapshotPoint, TimeOfDay, Title,
+};
 use super::{check_name, refuse};
 use crate::ids::FsId;
 use crate::{VecMap, VecSet};
 use serde::{Deserialize, Serialize};
 
-/// The number of snapshots up to which a restore can add one. The places above the users' limit stay free for it.
+/// The number of snapshots up to which a restore can add one. The places above the users' limit
+/// stay free for it.
 const FOR_RESTORES_MAX: usize = SNAPSHOTS_MAX + 32;
 /// The same for a replication. Each target can need three.
 const FOR_REPLICAS_MAX: usize = FOR_RESTORES_MAX + 48;
@@ -65,7 +71,8 @@ pub struct Retention {
 /// See [`super::PoolCommand::Retention`]. Add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetentionCommand {
-    /// Like [`super::SnapshotCommand::Take`], but restores and replications may pass the users' limit.
+    /// Like [`super::SnapshotCommand::Take`], but restores and replications may pass the users'
+    /// limit.
     Take {
         /// The attempt for which all nodes have stopped their writers.
         attempt: Attempt,
@@ -100,13 +107,20 @@ pub enum RetentionCommand {
 impl Retention {
     /// The tags under which administrators hold a snapshot.
     pub fn tags_of(&self, number: SnapshotPoint) -> impl Iterator<Item = &str> {
-        self.tags.iter().filter(move |(held, _)| *held == number).map(|(_, tag)| tag.as_str())
+        self.tags
+            .iter()
+            .filter(move |(held, _)| *held == number)
+            .map(|(_, tag)| tag.as_str())
     }
 
     /// The daemons that hold a snapshot, each with its work.
     pub fn work_on(&self, number: SnapshotPoint) -> impl Iterator<Item = (Life, Work)> {
-        let all = self.work.iter().flat_map(|(life, holds)| holds.iter().map(|(held, work)| (*held, *life, *work)));
-        all.filter(move |(held, ..)| *held == number).map(|(_, life, work)| (life, work))
+        let all = self
+            .work
+            .iter()
+            .flat_map(|(life, holds)| holds.iter().map(|(held, work)| (*held, *life, *work)));
+        all.filter(move |(held, ..)| *held == number)
+            .map(|(_, life, work)| (life, work))
     }
 
     /// Whether an administrator or a daemon holds a snapshot.
@@ -129,7 +143,12 @@ impl Config {
     ///
     /// # Errors
     /// The reason, for an administrator.
-    pub fn admit_snapshot(&self, fs: FsId, title: &Title, expiry: Option<Expiry>) -> Result<(), String> {
+    pub fn admit_snapshot(
+        &self,
+        fs: FsId,
+        title: &Title,
+        expiry: Option<Expiry>,
+    ) -> Result<(), String> {
         let all = self.snapshots_of(fs);
         if self.level < Level::HOLDS {
             return all.admit(title);
@@ -137,8 +156,18 @@ impl Config {
         let shown = all.shown().count();
         let (count, limit) = match title.origin {
             Origin::Comparison(_) | Origin::Count(_) => (all.all.len() - shown, PASSING_MAX),
-            Origin::Replication(_) | Origin::Received { is_replica: true, .. } => (shown, FOR_REPLICAS_MAX),
-            _ => (shown, if expiry.is_some() { FOR_RESTORES_MAX } else { SNAPSHOTS_MAX }),
+            Origin::Replication(_)
+            | Origin::Received {
+                is_replica: true, ..
+            } => (shown, FOR_REPLICAS_MAX),
+            _ => (
+                shown,
+                if expiry.is_some() {
+                    FOR_RESTORES_MAX
+                } else {
+                    SNAPSHOTS_MAX
+                },
+            ),
         };
         all.admit_if(title, count < limit)
     }
@@ -146,70 +175,119 @@ impl Config {
     /// The end of a snapshot. It has none after a replica's schedule has taken it over.
     #[must_use]
     pub fn end_of(&self, fs: FsId, snapshot: &Snapshot) -> Option<Expiry> {
-        self.retention_of(fs).expiries.get(&snapshot.number).copied().filter(|_| snapshot.title.origin != Origin::Schedule)
+        self.retention_of(fs)
+            .expiries
+            .get(&snapshot.number)
+            .copied()
+            .filter(|_| snapshot.title.origin != Origin::Schedule)
     }
 
     /// The date on which the cluster deletes a snapshot, unless somebody holds it then.
     #[must_use]
     pub fn expiry_of(&self, fs: FsId, snapshot: &Snapshot) -> Option<u64> {
         match self.end_of(fs, snapshot) {
-            Some(Expiry::At(date)) if self.snapshots_of(fs).holder(snapshot).is_none() => Some(date),
+            Some(Expiry::At(date)) if self.snapshots_of(fs).holder(snapshot).is_none() => {
+                Some(date)
+            }
             _ => None,
         }
     }
 
-    pub(super) fn change_retention(&mut self, fs: FsId, command: &RetentionCommand) -> Result<(), Applied> {
+    pub(super) fn change_retention(
+        &mut self,
+        fs: FsId,
+        command: &RetentionCommand,
+    ) -> Result<(), Applied> {
         if self.level < Level::HOLDS {
-            return Err(refuse("not all nodes have reported a version with holds yet"));
+            return Err(refuse(
+                "not all nodes have reported a version with holds yet",
+            ));
         }
         self.filesystem(fs)?;
-        if let RetentionCommand::Take { attempt, title, expiry, .. } = command {
+        if let RetentionCommand::Take {
+            attempt,
+            title,
+            expiry,
+            ..
+        } = command
+        {
             if *attempt != self.attempt(fs) {
                 return Ok(());
             }
             self.admit_snapshot(fs, title, *expiry).map_err(refuse)?;
         }
-        let (all, own) = (self.snapshots.entry(fs).or_default(), self.retention.entry(fs).or_default());
+        let (all, own) = (
+            self.snapshots.entry(fs).or_default(),
+            self.retention.entry(fs).or_default(),
+        );
         match command {
-            RetentionCommand::Take { counter, title, quota_file, expiry, .. } => {
-                let slot = all.free_slot().filter(|_| !title.origin.is_passing()).unwrap_or(NO_SLOT);
+            RetentionCommand::Take {
+                counter,
+                title,
+                quota_file,
+                expiry,
+                ..
+            } => {
+                let slot = all
+                    .free_slot()
+                    .filter(|_| !title.origin.is_passing())
+                    .unwrap_or(NO_SLOT);
                 let number = all.add_in(slot, *counter, title.clone());
                 own.expiries.extend(expiry.map(|expiry| (number, expiry)));
                 (all.attempts, all.quota_file) = (all.attempts + 1, all.quota_file.or(*quota_file));
             }
             RetentionCommand::Delete(numbers) => {
-                if numbers.iter().any(|number| own.tags_of(*number).next().is_some()) {
-                    return Err(refuse("nothing was deleted: somebody holds one of these snapshots now"));
+                if numbers
+                    .iter()
+                    .any(|number| own.tags_of(*number).next().is_some())
+                {
+                    return Err(refuse(
+                        "nothing was deleted: somebody holds one of these snapshots now",
+                    ));
                 }
                 all.delete(numbers);
                 own.owes_space = true;
             }
-            RetentionCommand::Thin(numbers) => {
-                all.delete(&numbers.iter().copied().filter(|snapshot_point| !own.holds(*snapshot_point)).collect())
-            }
+            RetentionCommand::Thin(numbers) => all.delete(
+                &numbers
+                    .iter()
+                    .copied()
+                    .filter(|snapshot_point| !own.holds(*snapshot_point))
+                    .collect(),
+            ),
             RetentionCommand::Schedule(schedule, at) => {
                 (all.schedule, own.paused) = (Some(*schedule), None);
-                own.at = at.clone().or(own.at.take()).filter(|at| *at != TimeOfDay::default());
+                own.at = at
+                    .clone()
+                    .or(own.at.take())
+                    .filter(|at| *at != TimeOfDay::default());
             }
             RetentionCommand::Pause => own.paused = all.schedule.take().or(own.paused),
             RetentionCommand::Hold(numbers, tag) => {
                 check_name("hold", tag)?;
                 for number in numbers {
                     if all.numbered(*number).is_none() {
-                        return Err(refuse("nothing is held: one of these snapshots has just been deleted"));
+                        return Err(refuse(
+                            "nothing is held: one of these snapshots has just been deleted",
+                        ));
                     }
-                    if own.tags.insert((*number, tag.clone())) && own.tags_of(*number).count() > TAGS_MAX {
-                        return Err(refuse(format!("nothing is held: a snapshot has at most {TAGS_MAX} holds")));
+                    if own.tags.insert((*number, tag.clone()))
+                        && own.tags_of(*number).count() > TAGS_MAX
+                    {
+                        return Err(refuse(format!(
+                            "nothing is held: a snapshot has at most {TAGS_MAX} holds"
+                        )));
                     }
                 }
             }
-            RetentionCommand::Release(numbers, tag) => own.tags.retain(|(held, own)| own != tag || !numbers.contains(held)),
+            RetentionCommand::Release(numbers, tag) => own
+                .tags
+                .retain(|(held, own)| own != tag || !numbers.contains(held)),
             RetentionCommand::Work(life, holds) => _ = own.work.insert(*life, holds.clone()),
             RetentionCommand::Expire(numbers, date) => {
-                let waiting = own
-                    .expiries
-                    .iter_mut()
-                    .filter(|(snapshot_point, end)| numbers.contains(snapshot_point) && **end == Expiry::AfterNext);
+                let waiting = own.expiries.iter_mut().filter(|(snapshot_point, end)| {
+                    numbers.contains(snapshot_point) && **end == Expiry::AfterNext
+                });
                 waiting.for_each(|(_, end)| *end = Expiry::At(*date));
             }
         }
@@ -219,11 +297,15 @@ impl Config {
 
     /// Forgets the snapshots that are gone.
     pub(super) fn tidy_retention(&mut self, fs: FsId) {
-        let Some((all, own)) = self.snapshots.get(&fs).zip(self.retention.get_mut(&fs)) else { return };
+        let Some((all, own)) = self.snapshots.get(&fs).zip(self.retention.get_mut(&fs)) else {
+            return;
+        };
         let exists = |number: &SnapshotPoint| all.numbered(*number).is_some();
         own.tags.retain(|(number, _)| exists(number));
         own.expiries.retain(|number, _| exists(number));
-        own.work.values_mut().for_each(|holds| holds.retain(|(number, _)| exists(number)));
+        own.work
+            .values_mut()
+            .for_each(|holds| holds.retain(|(number, _)| exists(number)));
         own.work.retain(|_, holds| !holds.is_empty());
         own.owes_space &= all.unswept.is_some();
     }
@@ -238,37 +320,83 @@ mod tests {
     const FS: FsId = FsId(1);
 
     fn config() -> Config {
-        let info = FsInfo { name: "data".into(), uuid: [1; 16], copies: 1, mirrors: Vec::new(), formatted: true };
-        Config { level: Level::HOLDS, filesystems: [(FS, info)].into(), ..Config::default() }
+        let info = FsInfo {
+            name: "data".into(),
+            uuid: [1; 16],
+            copies: 1,
+            mirrors: Vec::new(),
+            formatted: true,
+        };
+        Config {
+            level: Level::HOLDS,
+            filesystems: [(FS, info)].into(),
+            ..Config::default()
+        }
     }
 
     fn change(config: &mut Config, command: RetentionCommand) -> bool {
-        config.apply_to_pool(&PoolCommand::Retention(FS, command)).is_ok()
+        config
+            .apply_to_pool(&PoolCommand::Retention(FS, command))
+            .is_ok()
     }
 
     fn take(config: &mut Config, origin: &Origin, expiry: Option<Expiry>) -> bool {
         let attempt = config.attempt(FS);
-        let title = Title { name: format!("s{}", attempt.number), origin: origin.clone(), ..Title::default() };
-        config.change_retention(FS, &RetentionCommand::Take { attempt, counter: 1, title, quota_file: None, expiry }).is_ok()
+        let title = Title {
+            name: format!("s{}", attempt.number),
+            origin: origin.clone(),
+            ..Title::default()
+        };
+        config
+            .change_retention(
+                FS,
+                &RetentionCommand::Take {
+                    attempt,
+                    counter: 1,
+                    title,
+                    quota_file: None,
+                    expiry,
+                },
+            )
+            .is_ok()
     }
 
     fn left(config: &Config) -> Vec<u32> {
-        config.snapshots_of(FS).all.iter().map(|snapshot| snapshot.number.0).collect()
+        config
+            .snapshots_of(FS)
+            .all
+            .iter()
+            .map(|snapshot| snapshot.number.0)
+            .collect()
     }
 
     #[test]
     fn holds_spare_their_snapshots() {
         let (mut config, all) = (config(), || VecSet::from([1, 2, 3].map(SnapshotPoint)));
         assert!((0..3).all(|_| take(&mut config, &Origin::Schedule, None)));
-        assert!(change(&mut config, Hold([SnapshotPoint(1)].into(), "audit".into())));
-        assert!(change(&mut config, RetentionCommand::Work(Life::default(), [(SnapshotPoint(2), Work::Mount)].into())));
+        assert!(change(
+            &mut config,
+            Hold([SnapshotPoint(1)].into(), "audit".into())
+        ));
+        assert!(change(
+            &mut config,
+            RetentionCommand::Work(Life::default(), [(SnapshotPoint(2), Work::Mount)].into())
+        ));
         assert!(change(&mut config, Thin(all())) && !config.retention_of(FS).owes_space);
-        assert!(change(&mut config, Release(all(), "other".into())) && !change(&mut config, Delete(all())));
+        assert!(
+            change(&mut config, Release(all(), "other".into()))
+                && !change(&mut config, Delete(all()))
+        );
         assert!(!change(&mut config, Hold(all(), "late".into())));
         assert_eq!(left(&config), [1, 2]);
-        assert!(change(&mut config, Release(all(), "audit".into())) && change(&mut config, Delete(all())));
+        assert!(
+            change(&mut config, Release(all(), "audit".into()))
+                && change(&mut config, Delete(all()))
+        );
         assert!(left(&config).is_empty() && config.retention_of(FS).owes_space);
-        config.change_snapshots(FS, &SnapshotCommand::Swept(u64::MAX)).unwrap();
+        config
+            .change_snapshots(FS, &SnapshotCommand::Swept(u64::MAX))
+            .unwrap();
         assert_eq!(*config.retention_of(FS), Retention::default());
     }
 
@@ -281,31 +409,86 @@ mod tests {
             (Origin::Replication("b".into()), Some(Expiry::AfterNext)),
             (Origin::Comparison(Life::default()), None),
         ];
-        let taken = makers.map(|(origin, expiry)| (0..).take_while(|_| take(&mut config, &origin, expiry)).count());
+        let taken = makers.map(|(origin, expiry)| {
+            (0..)
+                .take_while(|_| take(&mut config, &origin, expiry))
+                .count()
+        });
         assert_eq!(taken, [250, 32, 48, 254]);
-        let slots = config.snapshots_of(FS).with_slots().map(|snapshot| snapshot.slot);
+        let slots = config
+            .snapshots_of(FS)
+            .with_slots()
+            .map(|snapshot| snapshot.slot);
         assert!(slots.eq(super::super::SLOTS));
     }
 
     #[test]
     fn only_waiting_snapshots_get_a_date() {
         let mut config = config();
-        assert!([None, Some(Expiry::At(5)), Some(Expiry::AfterNext)].iter().all(|end| take(&mut config, &Origin::Manual, *end)));
-        let dates = |config: &Config| Vec::from_iter(config.snapshots_of(FS).all.iter().map(|own| config.expiry_of(FS, own)));
+        assert!(
+            [None, Some(Expiry::At(5)), Some(Expiry::AfterNext)]
+                .iter()
+                .all(|end| take(&mut config, &Origin::Manual, *end))
+        );
+        let dates = |config: &Config| {
+            Vec::from_iter(
+                config
+                    .snapshots_of(FS)
+                    .all
+                    .iter()
+                    .map(|own| config.expiry_of(FS, own)),
+            )
+        };
         assert_eq!(dates(&config), [None, Some(5), None]);
-        assert!(change(&mut config, Expire([1, 2, 3].map(SnapshotPoint).into(), 9)));
+        assert!(change(
+            &mut config,
+            Expire([1, 2, 3].map(SnapshotPoint).into(), 9)
+        ));
         assert_eq!(dates(&config), [None, Some(5), Some(9)]);
     }
 
     #[test]
     fn a_stored_pause_keeps_the_numbers() {
-        let (mut config, schedule) = (config(), Schedule { monthly: 12, ..Schedule::default() });
-        let at = Some(TimeOfDay { minute: 150, ..TimeOfDay::default() });
-        assert!([RetentionCommand::Schedule(schedule, at.clone()), Pause, Pause].into_iter().all(|it| change(&mut config, it)));
-        let mut read = Config { filesystems: config.filesystems.clone(), ..Config::default() };
-        read.read_sections(&config.append_sections(Vec::new()).unwrap()).unwrap();
-        assert_eq!((read.snapshots_of(FS).schedule, read.retention_of(FS).paused), (None, Some(schedule)));
-        assert!(change(&mut read, RetentionCommand::Schedule(schedule, None)));
-        assert_eq!(*read.retention_of(FS), Retention { at, ..Retention::default() });
+        let (mut config, schedule) = (
+            config(),
+            Schedule {
+                monthly: 12,
+                ..Schedule::default()
+            },
+        );
+        let at = Some(TimeOfDay {
+            minute: 150,
+            ..TimeOfDay::default()
+        });
+        assert!(
+            [
+                RetentionCommand::Schedule(schedule, at.clone()),
+                Pause,
+                Pause
+            ]
+            .into_iter()
+            .all(|it| change(&mut config, it))
+        );
+        let mut read = Config {
+            filesystems: config.filesystems.clone(),
+            ..Config::default()
+        };
+        read.read_sections(&config.append_sections(Vec::new()).unwrap())
+            .unwrap();
+        assert_eq!(
+            (read.snapshots_of(FS).schedule, read.retention_of(FS).paused),
+            (None, Some(schedule))
+        );
+        assert!(change(
+            &mut read,
+            RetentionCommand::Schedule(schedule, None)
+        ));
+        assert_eq!(
+            *read.retention_of(FS),
+            Retention {
+                at,
+                ..Retention::default()
+            }
+        );
     }
 }

@@ -1,9 +1,10 @@
 //! Remembers the mirrors that an accepted loss has reverted to an older state.
 //!
-//! Files in other mirrors may still point to blocks that such a mirror now calls free. So the mirror is *suspect* until a repair
-//! has removed these pointers.
+//! Files in other mirrors may still point to blocks that such a mirror now calls free. So the
+//! mirror is *suspect* until a repair has removed these pointers.
 //!
-//! Invariant: a reverted mirror stays in its file system until it is repaired, and an administrator has acknowledged the loss.
+//! Invariant: a reverted mirror stays in its file system until it is repaired, and an administrator
+//! has acknowledged the loss.
 //!
 //! Excludes: the allocator (`sld`), and the repair (`node`).
 
@@ -22,7 +23,8 @@ pub struct Safeguards {
 }
 
 impl Config {
-    /// Whether all nodes can check the owners of blocks, respect suspect mirrors, and retire replaced disks.
+    /// Whether all nodes can check the owners of blocks, respect suspect mirrors, and retire
+    /// replaced disks.
     #[must_use]
     pub fn has_safeguards(&self) -> bool {
         self.level >= super::Level::SAFEGUARDS
@@ -31,40 +33,64 @@ impl Config {
     /// The mirrors of a file system in which programs must allocate nothing.
     #[must_use]
     pub fn suspects(&self, fs: FsId) -> VecSet<MirrorId> {
-        self.safeguards.suspect.keys().copied().filter(|id| self.belongs_to(*id, fs)).collect()
+        self.safeguards
+            .suspect
+            .keys()
+            .copied()
+            .filter(|id| self.belongs_to(*id, fs))
+            .collect()
     }
 
     /// Whether a file system has reverted, and no administrator has acknowledged that.
     #[must_use]
     pub fn has_unacknowledged_loss(&self, fs: FsId) -> bool {
-        self.safeguards.unacknowledged.keys().any(|id| self.belongs_to(*id, fs))
+        self.safeguards
+            .unacknowledged
+            .keys()
+            .any(|id| self.belongs_to(*id, fs))
     }
 
-    /// Whether a file system must keep all its blocks and mirrors, because they may hold parts of lost files.
+    /// Whether a file system must keep all its blocks and mirrors, because they may hold parts of
+    /// lost files.
     #[must_use]
     pub fn keeps_remains(&self, fs: FsId) -> bool {
         self.has_unacknowledged_loss(fs) || !self.suspects(fs).is_empty()
     }
 
-    /// Whether a disk that is out of service may have been replaced. Without the safeguards, such a disk stays in the
-    /// configuration, and only its lack of copies tells it from a failed one.
+    /// Whether a disk that is out of service may have been replaced. Without the safeguards, such a
+    /// disk stays in the configuration, and only its lack of copies tells it from a failed one.
     #[must_use]
     pub fn seems_replaced(&self, disk: DiskId) -> bool {
-        !self.has_safeguards() && self.mirrors.values().flat_map(|mirror| &mirror.members).all(|copy| copy.disk != disk)
+        !self.has_safeguards()
+            && self
+                .mirrors
+                .values()
+                .flat_map(|mirror| &mirror.members)
+                .all(|copy| copy.disk != disk)
     }
 
     pub(super) fn has_reverted(&self, mirror: MirrorId) -> bool {
-        self.safeguards.suspect.contains_key(&mirror) || self.safeguards.unacknowledged.contains_key(&mirror)
+        self.safeguards.suspect.contains_key(&mirror)
+            || self.safeguards.unacknowledged.contains_key(&mirror)
     }
 
     fn belongs_to(&self, mirror: MirrorId, fs: FsId) -> bool {
-        self.mirrors.get(&mirror).is_some_and(|mirror| mirror.fs == fs)
+        self.mirrors
+            .get(&mirror)
+            .is_some_and(|mirror| mirror.fs == fs)
     }
 
     pub(super) fn enable_safeguards(&mut self) {
         // The cluster would never have taken these disks back.
-        let failed = self.disks.iter().filter(|(_, disk)| disk.health == super::DiskHealth::Failed).map(|(id, _)| *id);
-        for disk in failed.filter(|disk| self.seems_replaced(*disk)).collect::<Vec<_>>() {
+        let failed = self
+            .disks
+            .iter()
+            .filter(|(_, disk)| disk.health == super::DiskHealth::Failed)
+            .map(|(id, _)| *id);
+        for disk in failed
+            .filter(|disk| self.seems_replaced(*disk))
+            .collect::<Vec<_>>()
+        {
             self.retire(disk);
         }
         self.level = self.level.max(super::Level::SAFEGUARDS);
@@ -72,24 +98,39 @@ impl Config {
 
     /// Records that a mirror reverts. The caller must start the next epoch.
     pub(super) fn note_reverted(&mut self, mirror: MirrorId) {
-        // The snapshots revert too. With their old identities, a second site would take them for its own copies.
-        let snapshots = self.mirrors.get(&mirror).and_then(|mirror| self.snapshots.get_mut(&mirror.fs));
-        for super::Snapshot { title, .. } in snapshots.into_iter().flat_map(|snapshots| &mut snapshots.all) {
-            title.uuid = u128::from_le_bytes(title.uuid).wrapping_add(1).to_le_bytes();
+        // The snapshots revert too. With their old identities, a second site would take them for
+        // its own copies.
+        let snapshots = self
+            .mirrors
+            .get(&mirror)
+            .and_then(|mirror| self.snapshots.get_mut(&mirror.fs));
+        for super::Snapshot { title, .. } in snapshots
+            .into_iter()
+            .flat_map(|snapshots| &mut snapshots.all)
+        {
+            title.uuid = u128::from_le_bytes(title.uuid)
+                .wrapping_add(1)
+                .to_le_bytes();
         }
         if self.has_safeguards() {
             self.safeguards.suspect.insert(mirror, self.epoch.next());
-            self.safeguards.unacknowledged.insert(mirror, self.epoch.next());
+            self.safeguards
+                .unacknowledged
+                .insert(mirror, self.epoch.next());
         }
     }
 
     pub(super) fn note_repaired(&mut self, fs: FsId, began: Epoch) {
         let mirrors = self.suspects(fs);
-        self.safeguards.suspect.retain(|mirror, since| *since > began || !mirrors.contains(mirror));
+        self.safeguards
+            .suspect
+            .retain(|mirror, since| *since > began || !mirrors.contains(mirror));
     }
 
     pub(super) fn note_acknowledged(&mut self, upto: Epoch) {
-        self.safeguards.unacknowledged.retain(|_, since| *since > upto);
+        self.safeguards
+            .unacknowledged
+            .retain(|_, since| *since > upto);
     }
 
     pub(super) fn forget_reverted(&mut self, mirror: MirrorId) {

@@ -1,12 +1,18 @@
-//! The part that a file system plays between sites: its role as a replica, and the options of its own replications.
+//! The part that a file system plays between sites: its role as a replica, and the options of its
+//! own replications.
 //!
 //! Invariants:
-//! - Each change of the role raises the revision of the snapshots. So no commit that was prepared for the old role passes.
+//! - Each change of the role raises the revision of the snapshots. So no commit that was prepared
+//!   for the old role passes.
 //! - A receiver may write only as long as the role stays as it was at its admission.
 //!
-//! Excludes: the orders and the runs of the replications (`snapshots`), and who is a receiver (`daemon`).
+//! Excludes: the orders and the runs of the replications (`snapshots`), and who is a receiver
+//! (`daemon`).
 
-use super::{Applied, Config, Level, Origin, Replica, Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, refuse};
+use super::{
+    Applied, Config, Level, Origin, Replica, Snapshot, SnapshotCommand, SnapshotPoint, Snapshots,
+    TimeOfDay, refuse,
+};
 use crate::VecMap;
 use crate::ids::FsId;
 use serde::{Deserialize, Serialize};
@@ -19,7 +25,8 @@ pub enum Role {
     Replica,
     /// It refuses its source, and returns to its last whole state.
     Promoting,
-    /// Programs change it. It refuses each stream that builds on a snapshot from before its promotion.
+    /// Programs change it. It refuses each stream that builds on a snapshot from before its
+    /// promotion.
     Promoted,
 }
 
@@ -83,7 +90,8 @@ pub struct Sites {
 /// See [`super::PoolCommand::Sites`]. Add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteCommand {
-    /// Makes the file system a replica. Refused if the role has changed since, so that it undoes no promotion.
+    /// Makes the file system a replica. Refused if the role has changed since, so that it undoes no
+    /// promotion.
     Demote(RoleChanges),
     /// Begins the promotion of a replica.
     Refuse,
@@ -128,18 +136,24 @@ impl Snapshots {
     /// The snapshot that a replica needs for the next stream, and for a promotion.
     #[must_use]
     pub fn last_whole(&self) -> Option<&Snapshot> {
-        self.all.iter().rev().find(|snapshot| snapshot.has_arrived_whole()).filter(|_| self.sites.is_read_only())
+        self.all
+            .iter()
+            .rev()
+            .find(|snapshot| snapshot.has_arrived_whole())
+            .filter(|_| self.sites.is_read_only())
     }
 
     /// The snapshots since the last change of the role.
     pub fn in_this_role(&self) -> impl Iterator<Item = &Snapshot> {
-        self.shown().filter(|snapshot| snapshot.number > self.sites.since)
+        self.shown()
+            .filter(|snapshot| snapshot.number > self.sites.since)
     }
 
-    /// The snapshots on which a stream into a promoted file system may build. Their sender has got its data from here since the
-    /// promotion, and gets no more.
+    /// The snapshots on which a stream into a promoted file system may build. Their sender has got
+    /// its data from here since the promotion, and gets no more.
     pub fn ways_back(&self) -> impl Iterator<Item = &Snapshot> {
-        self.in_this_role().filter(|snapshot| self.holder(snapshot).is_none())
+        self.in_this_role()
+            .filter(|snapshot| self.holder(snapshot).is_none())
     }
 
     fn set_role(&mut self, role: Role) {
@@ -153,12 +167,16 @@ impl Snapshots {
 impl Config {
     pub(super) fn change_sites(&mut self, fs: FsId, command: &SiteCommand) -> Result<(), Applied> {
         if self.level < Level::HOLDS {
-            return Err(refuse("not all nodes have reported a version with the roles of replicas yet"));
+            return Err(refuse(
+                "not all nodes have reported a version with the roles of replicas yet",
+            ));
         }
         self.filesystem(fs)?;
         let own = self.snapshots.entry(fs).or_default();
         match command {
-            SiteCommand::Demote(seen) if *seen != own.sites.changes && own.sites.role != Some(Role::Replica) => {
+            SiteCommand::Demote(seen)
+                if *seen != own.sites.changes && own.sites.role != Some(Role::Replica) =>
+            {
                 return Err(refuse("somebody has promoted the file system meanwhile"));
             }
             SiteCommand::Demote(_) => own.set_role(Role::Replica),
@@ -168,7 +186,10 @@ impl Config {
             SiteCommand::Replicate(target, orders) => {
                 let (replica, options) = &**orders;
                 own.sites.options.insert(target.clone(), options.clone());
-                self.change_snapshots(fs, &SnapshotCommand::Replicate(target.clone(), Some(replica.clone())))?;
+                self.change_snapshots(
+                    fs,
+                    &SnapshotCommand::Replicate(target.clone(), Some(replica.clone())),
+                )?;
             }
             SiteCommand::Lacks(target, lacks) if own.replicas.contains_key(target) => {
                 _ = own.sites.lacks.insert(target.clone(), *lacks)
@@ -176,7 +197,11 @@ impl Config {
             SiteCommand::Lacks(..) => {}
             SiteCommand::Keep(number, name) => {
                 let is_free = own.named(name).is_none();
-                if let Some(Snapshot { title, .. }) = own.all.iter_mut().find(|snapshot| snapshot.number == *number) {
+                if let Some(Snapshot { title, .. }) = own
+                    .all
+                    .iter_mut()
+                    .find(|snapshot| snapshot.number == *number)
+                {
                     title.origin = Origin::Schedule;
                     title.name = if is_free { name } else { &title.name }.clone();
                     own.revision += 1;
@@ -195,8 +220,18 @@ mod tests {
     const FS: FsId = FsId(1);
 
     fn config() -> Config {
-        let info = FsInfo { name: "copy".into(), uuid: [1; 16], copies: 1, mirrors: Vec::new(), formatted: true };
-        Config { level: Level::HOLDS, filesystems: [(FS, info)].into(), ..Config::default() }
+        let info = FsInfo {
+            name: "copy".into(),
+            uuid: [1; 16],
+            copies: 1,
+            mirrors: Vec::new(),
+            formatted: true,
+        };
+        Config {
+            level: Level::HOLDS,
+            filesystems: [(FS, info)].into(),
+            ..Config::default()
+        }
     }
 
     fn change(config: &mut Config, command: &SiteCommand) -> Snapshots {
@@ -211,9 +246,17 @@ mod tests {
         let demote = SiteCommand::Demote(RoleChanges(0));
         let replica = change(&mut config, &demote);
         assert_eq!(change(&mut config, &demote), replica);
-        let may_write = |own: &Snapshots| [None, Some(replica.sites.changes)].map(|admitted| own.sites.lets_write(admitted));
-        let (promoting, promoted) = (change(&mut config, &SiteCommand::Refuse), change(&mut config, &SiteCommand::Promote));
-        assert_eq!([&replica, &promoting, &promoted].map(may_write), [[false, true], [false, false], [true, false]]);
+        let may_write = |own: &Snapshots| {
+            [None, Some(replica.sites.changes)].map(|admitted| own.sites.lets_write(admitted))
+        };
+        let (promoting, promoted) = (
+            change(&mut config, &SiteCommand::Refuse),
+            change(&mut config, &SiteCommand::Promote),
+        );
+        assert_eq!(
+            [&replica, &promoting, &promoted].map(may_write),
+            [[false, true], [false, false], [true, false]]
+        );
         assert!(replica.revision < promoting.revision && promoting.revision < promoted.revision);
         assert!(config.change_sites(FS, &demote).is_err());
     }
@@ -221,28 +264,62 @@ mod tests {
     #[test]
     fn only_later_snapshots_lead_back() {
         let mut config = config();
-        let snapshot_point =
-            |config: &mut Config, origin| config.snapshots.entry(FS).or_default().add(0, Title { origin, ..Title::default() });
-        let received = snapshot_point(&mut config, Origin::Received { dir: "/".into(), is_replica: true });
+        let snapshot_point = |config: &mut Config, origin| {
+            config.snapshots.entry(FS).or_default().add(
+                0,
+                Title {
+                    origin,
+                    ..Title::default()
+                },
+            )
+        };
+        let received = snapshot_point(
+            &mut config,
+            Origin::Received {
+                dir: "/".into(),
+                is_replica: true,
+            },
+        );
         let replica = change(&mut config, &SiteCommand::Demote(RoleChanges(0)));
-        assert_eq!(replica.last_whole().map(|whole| whole.number), Some(received));
-        assert_eq!(change(&mut config, &SiteCommand::Promote).last_whole(), None);
+        assert_eq!(
+            replica.last_whole().map(|whole| whole.number),
+            Some(received)
+        );
+        assert_eq!(
+            change(&mut config, &SiteCommand::Promote).last_whole(),
+            None
+        );
         let sent = snapshot_point(&mut config, Origin::Replication("a1".into()));
         let order = SiteCommand::Replicate("a1".into(), Box::default());
         assert_eq!(change(&mut config, &order).ways_back().count(), 0);
-        config.change_snapshots(FS, &SnapshotCommand::Replicate("a1".into(), None)).unwrap();
+        config
+            .change_snapshots(FS, &SnapshotCommand::Replicate("a1".into(), None))
+            .unwrap();
         let own = config.snapshots_of(FS);
-        assert_eq!((Vec::from_iter(own.ways_back().map(|base| base.number)), own.sites.options.len()), (vec![sent], 0));
+        assert_eq!(
+            (
+                Vec::from_iter(own.ways_back().map(|base| base.number)),
+                own.sites.options.len()
+            ),
+            (vec![sent], 0)
+        );
     }
 
     #[test]
     fn roles_have_a_section_of_their_own() {
         let mut config = config();
         let own = change(&mut config, &SiteCommand::Demote(RoleChanges(0)));
-        let plain = Snapshots { sites: Sites::default(), ..own.clone() };
+        let plain = Snapshots {
+            sites: Sites::default(),
+            ..own.clone()
+        };
         assert_eq!(postcard::to_stdvec(&own), postcard::to_stdvec(&plain));
-        let mut read = Config { filesystems: config.filesystems.clone(), ..Config::default() };
-        read.read_sections(&config.append_sections(Vec::new()).unwrap()).unwrap();
+        let mut read = Config {
+            filesystems: config.filesystems.clone(),
+            ..Config::default()
+        };
+        read.read_sections(&config.append_sections(Vec::new()).unwrap())
+            .unwrap();
         assert_eq!(read, config);
     }
 }

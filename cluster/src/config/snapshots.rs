@@ -5,7 +5,8 @@
 //! - An attempt at a snapshot point ends once, with or without a snapshot. A new epoch ends it too.
 //! - Each deletion stays in `unswept` until a sweep that began after it has ended.
 //!
-//! Excludes: the commit barrier that stops the writers for a snapshot point (`sld`), and the blocks that a snapshot keeps (`fs`).
+//! Excludes: the commit barrier that stops the writers for a snapshot point (`sld`), and the blocks
+//! that a snapshot keeps (`fs`).
 
 use super::{Applied, Config, Level, NAME_BYTES_MAX, refuse};
 use crate::ids::{Epoch, FsId, Incarnation, NodeId};
@@ -21,13 +22,18 @@ pub const SLOTS: RangeInclusive<u8> = 1..=254;
 pub(super) const NO_SLOT: u8 = 0;
 /// The maximum number of targets of one file system.
 const REPLICAS_MAX: usize = 16;
-/// The sentence of a [`ReplicaFailure`] begins with these words while the target has gaps. The configuration stores them.
-pub const HAS_GAPS: &str = "the copy lacks files that the target has refused; only a new directory makes it whole";
+/// The sentence of a [`ReplicaFailure`] begins with these words while the target has gaps. The
+/// configuration stores them.
+pub const HAS_GAPS: &str =
+    "the copy lacks files that the target has refused; only a new directory makes it whole";
 /// Joins [`HAS_GAPS`] and a further failure in one sentence.
 const BESIDES: &str = "; besides, ";
 
-/// The number of a snapshot within its file system, or a count of snapshot points. The first snapshot has the number 1.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The number of a snapshot within its file system, or a count of snapshot points. The first
+/// snapshot has the number 1.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct SnapshotPoint(pub u32);
 
 impl SnapshotPoint {
@@ -110,7 +116,11 @@ impl Snapshot {
     /// The daemon that needs the snapshot for a moment. Users do not see such a one.
     #[must_use]
     pub fn passing_for(&self) -> Option<Life> {
-        if let Origin::Comparison(life) | Origin::Count(life) = self.title.origin { Some(life) } else { None }
+        if let Origin::Comparison(life) | Origin::Count(life) = self.title.origin {
+            Some(life)
+        } else {
+            None
+        }
     }
 }
 
@@ -146,7 +156,8 @@ pub struct Replica {
     pub failure: ReplicaFailure,
 }
 
-/// The failure of a copy at another site. The configuration stores it as one sentence, which older versions read too.
+/// The failure of a copy at another site. The configuration stores it as one sentence, which older
+/// versions read too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Option<String>", into = "Option<String>")]
 pub struct ReplicaFailure {
@@ -157,16 +168,34 @@ pub struct ReplicaFailure {
 }
 
 impl From<ReplicaFailure> for Option<String> {
-    fn from(ReplicaFailure { has_gaps, stopped_by }: ReplicaFailure) -> Option<String> {
-        has_gaps.then(|| HAS_GAPS.to_owned()).into_iter().chain(stopped_by).reduce(|gaps, why| gaps + BESIDES + &why)
+    fn from(
+        ReplicaFailure {
+            has_gaps,
+            stopped_by,
+        }: ReplicaFailure,
+    ) -> Option<String> {
+        has_gaps
+            .then(|| HAS_GAPS.to_owned())
+            .into_iter()
+            .chain(stopped_by)
+            .reduce(|gaps, why| gaps + BESIDES + &why)
     }
 }
 
 impl From<Option<String>> for ReplicaFailure {
     fn from(sentence: Option<String>) -> ReplicaFailure {
-        match sentence.as_ref().and_then(|sentence| sentence.strip_prefix(HAS_GAPS)) {
-            Some(rest) => ReplicaFailure { has_gaps: true, stopped_by: rest.strip_prefix(BESIDES).map(str::to_owned) },
-            None => ReplicaFailure { has_gaps: false, stopped_by: sentence },
+        match sentence
+            .as_ref()
+            .and_then(|sentence| sentence.strip_prefix(HAS_GAPS))
+        {
+            Some(rest) => ReplicaFailure {
+                has_gaps: true,
+                stopped_by: rest.strip_prefix(BESIDES).map(str::to_owned),
+            },
+            None => ReplicaFailure {
+                has_gaps: false,
+                stopped_by: sentence,
+            },
         }
     }
 }
@@ -187,12 +216,13 @@ pub struct Run {
 pub struct Snapshots {
     /// The number of attempts that have ended.
     pub attempts: u64,
-    /// The number of snapshot points, deletions, and changes of the role or the tenancies. A commit must have been prepared for
-    /// the current one.
+    /// The number of snapshot points, deletions, and changes of the role or the tenancies. A commit
+    /// must have been prepared for the current one.
     pub revision: u64,
     /// The number of snapshot points.
     pub made: SnapshotPoint,
-    /// The slot of the last snapshot point. The slots take turns, because a kernel may remember the inodes of a deleted snapshot.
+    /// The slot of the last snapshot point. The slots take turns, because a kernel may remember the
+    /// inodes of a deleted snapshot.
     pub last_slot: u8,
     /// The snapshots, oldest first.
     pub all: Vec<Snapshot>,
@@ -207,7 +237,8 @@ pub struct Snapshots {
     /// The inode with the accounts of the quotas, once there are any.
     #[serde(rename = "ledger")]
     pub quota_file: Option<u64>,
-    /// The role as a replica, and the options of the replications. They have a section of their own.
+    /// The role as a replica, and the options of the replications. They have a section of their
+    /// own.
     #[serde(skip)]
     pub sites: super::Sites,
     /// The tenancies of its directories. They have a section of their own.
@@ -249,10 +280,13 @@ pub enum SnapshotCommand {
 impl Snapshots {
     /// The snapshots that users see, oldest first.
     pub fn shown(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
-        self.all.iter().filter(|snapshot| snapshot.passing_for().is_none())
+        self.all
+            .iter()
+            .filter(|snapshot| snapshot.passing_for().is_none())
     }
 
-    /// The snapshots in `.snapshots`, oldest first. Restores and replications can take more than it has slots.
+    /// The snapshots in `.snapshots`, oldest first. Restores and replications can take more than it
+    /// has slots.
     pub fn with_slots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
         self.shown().filter(|snapshot| snapshot.slot != NO_SLOT)
     }
@@ -272,20 +306,32 @@ impl Snapshots {
     /// The first snapshot within a range of numbers.
     #[must_use]
     pub fn first_in(&self, numbers: RangeInclusive<SnapshotPoint>) -> Option<&Snapshot> {
-        let later = self.all.get(self.all.partition_point(|snapshot| snapshot.number < *numbers.start()));
+        let later = self.all.get(
+            self.all
+                .partition_point(|snapshot| snapshot.number < *numbers.start()),
+        );
         later.filter(|snapshot| snapshot.number <= *numbers.end())
     }
 
     /// The oldest snapshot that sees a version with this counter.
     #[must_use]
     pub fn first_to_see(&self, counter: u64) -> Option<SnapshotPoint> {
-        self.all.get(self.all.partition_point(|snapshot| snapshot.counter < counter)).map(|snapshot| snapshot.number)
+        self.all
+            .get(
+                self.all
+                    .partition_point(|snapshot| snapshot.counter < counter),
+            )
+            .map(|snapshot| snapshot.number)
     }
 
     /// The snapshot for which the quotas are being counted.
     #[must_use]
     pub fn counting(&self) -> Option<SnapshotPoint> {
-        self.all.iter().rev().find(|snapshot| matches!(snapshot.title.origin, Origin::Count(_))).map(|snapshot| snapshot.number)
+        self.all
+            .iter()
+            .rev()
+            .find(|snapshot| matches!(snapshot.title.origin, Origin::Count(_)))
+            .map(|snapshot| snapshot.number)
     }
 
     /// The target whose replication needs a snapshot.
@@ -302,19 +348,29 @@ impl Snapshots {
     /// # Errors
     /// The reason, for an administrator.
     pub fn admit(&self, title: &Title) -> Result<(), String> {
-        self.admit_if(title, self.all.len() < SLOTS.len() && (title.origin.is_passing() || self.shown().count() < SNAPSHOTS_MAX))
+        self.admit_if(
+            title,
+            self.all.len() < SLOTS.len()
+                && (title.origin.is_passing() || self.shown().count() < SNAPSHOTS_MAX),
+        )
     }
 
     pub(super) fn admit_if(&self, title: &Title, has_space: bool) -> Result<(), String> {
         let (name, is_passing) = (&title.name, title.origin.is_passing());
         if !is_passing && !is_snapshot_name(name) {
-            return Err(format!("{name:?} cannot be the name of a snapshot: use 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 . _ - : +"));
+            return Err(format!(
+                "{name:?} cannot be the name of a snapshot: use 1 to {NAME_BYTES_MAX} of a-z A-Z \
+                 0-9 . _ - : +"
+            ));
         }
         if !is_passing && self.named(name).is_some() {
             return Err(format!("there is a snapshot named {name} already"));
         }
         if !has_space {
-            return Err(format!("a file system has at most {SNAPSHOTS_MAX} snapshots; 'pulsar snapshot delete' makes room"));
+            return Err(format!(
+                "a file system has at most {SNAPSHOTS_MAX} snapshots; 'pulsar snapshot delete' \
+                 makes room"
+            ));
         }
         Ok(())
     }
@@ -334,25 +390,44 @@ impl Snapshots {
             self.last_slot = slot;
         }
         (self.made, self.revision) = (self.made.next(), self.revision + 1);
-        let counter = self.all.last().map_or(counter, |last| last.counter.max(counter));
-        self.all.push(Snapshot { number: self.made, counter, slot, title });
+        let counter = self
+            .all
+            .last()
+            .map_or(counter, |last| last.counter.max(counter));
+        self.all.push(Snapshot {
+            number: self.made,
+            counter,
+            slot,
+            title,
+        });
         self.made
     }
 
     /// Deletes those of these snapshots that exist.
     pub fn delete(&mut self, numbers: &VecSet<SnapshotPoint>) {
-        let counters = self.all.extract_if(.., |snapshot| numbers.contains(&snapshot.number)).map(|snapshot| snapshot.counter);
+        let counters = self
+            .all
+            .extract_if(.., |snapshot| numbers.contains(&snapshot.number))
+            .map(|snapshot| snapshot.counter);
         if let Some(lowest) = counters.min() {
             self.revision += 1;
-            (self.unswept, self.deleted) = (Some(self.unswept.map_or(lowest, |known| known.min(lowest))), self.revision);
+            (self.unswept, self.deleted) = (
+                Some(self.unswept.map_or(lowest, |known| known.min(lowest))),
+                self.revision,
+            );
         }
     }
 }
 
 /// Two dots mean a range of snapshots.
 fn is_snapshot_name(name: &str) -> bool {
-    let has_good_letters = name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:+".contains(&b));
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && has_good_letters && !name.starts_with(['-', '.']) && !name.contains("..")
+    let has_good_letters = name
+        .bytes()
+        .all(|b| b.is_ascii_alphanumeric() || b"-_.:+".contains(&b));
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && has_good_letters
+        && !name.starts_with(['-', '.'])
+        && !name.contains("..")
 }
 
 static NO_SNAPSHOTS: std::sync::LazyLock<Snapshots> = std::sync::LazyLock::new(Snapshots::default);
@@ -367,41 +442,67 @@ impl Config {
     /// The attempt that can make the next snapshot point of a file system.
     #[must_use]
     pub fn attempt(&self, fs: FsId) -> Attempt {
-        Attempt { epoch: self.epoch, number: self.snapshots_of(fs).attempts }
+        Attempt {
+            epoch: self.epoch,
+            number: self.snapshots_of(fs).attempts,
+        }
     }
 
     /// The last known incarnation of a node.
     #[must_use]
     pub fn life_of(&self, node: NodeId) -> Life {
-        Life(node, self.nodes.get(&node).map(|info| info.incarnation).unwrap_or_default())
+        Life(
+            node,
+            self.nodes
+                .get(&node)
+                .map(|info| info.incarnation)
+                .unwrap_or_default(),
+        )
     }
 
-    /// Whether an incarnation has certainly ended. A newer one than this configuration knows has not.
+    /// Whether an incarnation has certainly ended. A newer one than this configuration knows has
+    /// not.
     #[must_use]
     pub fn has_ended(&self, Life(node, incarnation): Life) -> bool {
         match self.nodes.get(&node) {
-            Some(info) => incarnation < info.incarnation || incarnation == info.incarnation && !info.up,
+            Some(info) => {
+                incarnation < info.incarnation || incarnation == info.incarnation && !info.up
+            }
             None => node.0 < self.next.node,
         }
     }
 
-    pub(super) fn change_snapshots(&mut self, fs: FsId, command: &SnapshotCommand) -> Result<(), Applied> {
+    pub(super) fn change_snapshots(
+        &mut self,
+        fs: FsId,
+        command: &SnapshotCommand,
+    ) -> Result<(), Applied> {
         if self.level < Level::SNAPSHOTS {
-            return Err(refuse("not all nodes have reported a version with snapshots yet"));
+            return Err(refuse(
+                "not all nodes have reported a version with snapshots yet",
+            ));
         }
         self.filesystem(fs)?;
         let current = self.attempt(fs);
         let own = self.snapshots.entry(fs).or_default();
         match command {
-            SnapshotCommand::Take { attempt, .. } | SnapshotCommand::Abandon(attempt) if *attempt != current => {}
-            SnapshotCommand::Take { counter, title, quota_file, .. } => {
+            SnapshotCommand::Take { attempt, .. } | SnapshotCommand::Abandon(attempt)
+                if *attempt != current => {}
+            SnapshotCommand::Take {
+                counter,
+                title,
+                quota_file,
+                ..
+            } => {
                 own.admit(title).map_err(refuse)?;
                 own.add(*counter, title.clone());
                 (own.attempts, own.quota_file) = (own.attempts + 1, own.quota_file.or(*quota_file));
             }
             SnapshotCommand::Abandon(_) => own.attempts += 1,
             SnapshotCommand::Delete(numbers) => own.delete(numbers),
-            SnapshotCommand::Swept(revision) => own.unswept = own.unswept.filter(|_| *revision < own.deleted),
+            SnapshotCommand::Swept(revision) => {
+                own.unswept = own.unswept.filter(|_| *revision < own.deleted)
+            }
             SnapshotCommand::Schedule(schedule) => own.schedule = *schedule,
             SnapshotCommand::Replicate(target, None) => {
                 own.replicas.remove(target);
@@ -410,22 +511,43 @@ impl Config {
             SnapshotCommand::Replicate(target, Some(replica)) => {
                 let old = own.replicas.remove(target).unwrap_or_default();
                 if own.replicas.len() >= REPLICAS_MAX {
-                    return Err(refuse(format!("a file system has at most {REPLICAS_MAX} targets")));
+                    return Err(refuse(format!(
+                        "a file system has at most {REPLICAS_MAX} targets"
+                    )));
                 }
-                let failure = ReplicaFailure { stopped_by: None, ..old.failure };
-                own.replicas.insert(target.clone(), Replica { last: old.last, failure, ..replica.clone() });
+                let failure = ReplicaFailure {
+                    stopped_by: None,
+                    ..old.failure
+                };
+                own.replicas.insert(
+                    target.clone(),
+                    Replica {
+                        last: old.last,
+                        failure,
+                        ..replica.clone()
+                    },
+                );
             }
             SnapshotCommand::Ran(target, result) => {
                 if let Some(replica) = own.replicas.get_mut(target) {
                     match result {
-                        Ok(run) => (replica.last, replica.failure) = (Some(*run), ReplicaFailure::default()),
+                        Ok(run) => {
+                            (replica.last, replica.failure) =
+                                (Some(*run), ReplicaFailure::default())
+                        }
                         Err(why) => replica.failure.stopped_by = Some(why.clone()),
                     }
                 }
             }
             SnapshotCommand::RanWithGaps(target, run) => {
                 if let Some(replica) = own.replicas.get_mut(target) {
-                    (replica.last, replica.failure) = (Some(*run), ReplicaFailure { has_gaps: true, stopped_by: None });
+                    (replica.last, replica.failure) = (
+                        Some(*run),
+                        ReplicaFailure {
+                            has_gaps: true,
+                            stopped_by: None,
+                        },
+                    );
                 }
             }
         }
@@ -442,20 +564,43 @@ mod tests {
     const FS: FsId = FsId(1);
 
     fn config() -> Config {
-        let info = FsInfo { name: "data".into(), uuid: [1; 16], copies: 1, mirrors: Vec::new(), formatted: true };
-        Config { level: Level::SNAPSHOTS, filesystems: [(FS, info)].into(), ..Config::default() }
+        let info = FsInfo {
+            name: "data".into(),
+            uuid: [1; 16],
+            copies: 1,
+            mirrors: Vec::new(),
+            formatted: true,
+        };
+        Config {
+            level: Level::SNAPSHOTS,
+            filesystems: [(FS, info)].into(),
+            ..Config::default()
+        }
     }
 
     fn take(config: &mut Config, attempt: Attempt, name: &str) -> Result<(), Applied> {
-        let title = Title { name: name.into(), ..Title::default() };
-        config.change_snapshots(FS, &SnapshotCommand::Take { attempt, counter: attempt.number + 10, title, quota_file: None })
+        let title = Title {
+            name: name.into(),
+            ..Title::default()
+        };
+        config.change_snapshots(
+            FS,
+            &SnapshotCommand::Take {
+                attempt,
+                counter: attempt.number + 10,
+                title,
+                quota_file: None,
+            },
+        )
     }
 
     #[test]
     fn an_ended_attempt_makes_no_snapshot() {
         let mut config = config();
         let abandoned = config.attempt(FS);
-        config.change_snapshots(FS, &SnapshotCommand::Abandon(abandoned)).unwrap();
+        config
+            .change_snapshots(FS, &SnapshotCommand::Abandon(abandoned))
+            .unwrap();
         take(&mut config, abandoned, "a").unwrap();
         let of_old_epoch = config.attempt(FS);
         config.epoch = config.epoch.next();
@@ -470,7 +615,12 @@ mod tests {
             let attempt = config.attempt(FS);
             take(&mut config, attempt, name).unwrap();
         }
-        let mut change = |command| config.change_snapshots(FS, &command).map(|()| config.snapshots_of(FS).clone()).unwrap();
+        let mut change = |command| {
+            config
+                .change_snapshots(FS, &command)
+                .map(|()| config.snapshots_of(FS).clone())
+                .unwrap()
+        };
         let seen = change(SnapshotCommand::Delete([SnapshotPoint(2)].into())).revision;
         let last = change(SnapshotCommand::Delete([SnapshotPoint(1)].into())).revision;
         assert_eq!(change(SnapshotCommand::Swept(seen)).unswept, Some(10));
@@ -479,26 +629,44 @@ mod tests {
 
     #[test]
     fn only_a_whole_run_ends_gaps() {
-        let (mut config, target, run) = (config(), || "b2".to_owned(), Run { as_of: 7, ..Run::default() });
+        let (mut config, target, run) = (
+            config(),
+            || "b2".to_owned(),
+            Run {
+                as_of: 7,
+                ..Run::default()
+            },
+        );
         let mut change = |command| {
             config.change_snapshots(FS, &command).unwrap();
             let replica = &config.snapshots_of(FS).replicas["b2"];
-            (replica.failure.has_gaps, replica.failure.stopped_by.clone(), replica.last)
+            (
+                replica.failure.has_gaps,
+                replica.failure.stopped_by.clone(),
+                replica.last,
+            )
         };
         let order = || SnapshotCommand::Replicate(target(), Some(Replica::default()));
         let failed = || SnapshotCommand::Ran(target(), Err("no route".into()));
         change(order());
         assert_eq!(change(failed()), (false, Some("no route".into()), None));
-        assert_eq!(change(SnapshotCommand::RanWithGaps(target(), run)), (true, None, Some(run)));
+        assert_eq!(
+            change(SnapshotCommand::RanWithGaps(target(), run)),
+            (true, None, Some(run))
+        );
         assert_eq!(change(failed()), (true, Some("no route".into()), Some(run)));
         assert_eq!(change(failed()), (true, Some("no route".into()), Some(run)));
         assert_eq!(change(order()), (true, None, Some(run)));
-        assert_eq!(change(SnapshotCommand::Ran(target(), Ok(run))), (false, None, Some(run)));
+        assert_eq!(
+            change(SnapshotCommand::Ran(target(), Ok(run))),
+            (false, None, Some(run))
+        );
     }
 
     #[test]
     fn gaps_are_stored_as_their_old_sentence() {
-        let gaps = "the copy lacks files that the target has refused; only a new directory makes it whole";
+        let gaps =
+            "the copy lacks files that the target has refused; only a new directory makes it whole";
         let both = format!("{gaps}; besides, no route");
         let cases = [
             (false, None, None),
@@ -507,8 +675,13 @@ mod tests {
             (true, Some("no route"), Some(&*both)),
         ];
         for (has_gaps, why, sentence) in cases {
-            let (failure, old) =
-                (ReplicaFailure { has_gaps, stopped_by: why.map(Into::into) }, postcard::to_stdvec(&sentence).unwrap());
+            let (failure, old) = (
+                ReplicaFailure {
+                    has_gaps,
+                    stopped_by: why.map(Into::into),
+                },
+                postcard::to_stdvec(&sentence).unwrap(),
+            );
             assert_eq!(postcard::to_stdvec(&failure).unwrap(), old);
             assert_eq!(postcard::from_bytes(&old), Ok(failure));
         }
@@ -518,7 +691,10 @@ mod tests {
     fn slots_take_turns_and_never_collide() {
         let mut all = Snapshots::default();
         for n in 0..600 {
-            let title = Title { name: format!("s{n}"), ..Title::default() };
+            let title = Title {
+                name: format!("s{n}"),
+                ..Title::default()
+            };
             if all.admit(&title).is_err() {
                 all.delete(&[all.all[1].number].into());
             }
@@ -532,6 +708,10 @@ mod tests {
     #[test]
     fn names_are_no_paths_or_ranges() {
         assert!(is_snapshot_name("2026-12-25T22.00.00Z"));
-        assert!(!["", "a/b", "a..b", ".a", "-a", "a@b", "a b"].into_iter().any(is_snapshot_name));
+        assert!(
+            !["", "a/b", "a..b", ".a", "-a", "a@b", "a b"]
+                .into_iter()
+                .any(is_snapshot_name)
+        );
     }
 }

@@ -1,7 +1,9 @@
-//! The small steps in which copies and mirrors come and go. A planner outside the log chooses them, and the log only checks them.
+//! The small steps in which copies and mirrors come and go. A planner outside the log chooses them,
+//! and the log only checks them.
 //!
 //! Invariants, whatever a planner asks for:
-//! - No step lowers the number of nodes with a current copy of a mirror, unless it stays as high as the file system wants.
+//! - No step lowers the number of nodes with a current copy of a mirror, unless it stays as high as
+//!   the file system wants.
 //! - No step uses an area that holds a copy, or that is not cleared.
 
 use super::replay::layout::Planned;
@@ -72,19 +74,30 @@ pub enum Step {
 
 impl Config {
     /// The caller must discard the configuration after an error.
-    pub(super) fn take_steps(&mut self, revision: Revision, steps: &[Step]) -> Result<Applied, Applied> {
+    pub(super) fn take_steps(
+        &mut self,
+        revision: Revision,
+        steps: &[Step],
+    ) -> Result<Applied, Applied> {
         if revision != self.revision() {
             return Err(refuse("the cluster has changed meanwhile; try again"));
         }
         let mut applied = Applied::Ok;
         for step in steps {
-            if let Step::AddFs { fs, name, spread, .. } = step {
+            if let Step::AddFs {
+                fs, name, spread, ..
+            } = step
+            {
                 self.check_fs_name(name)?;
-                spread.iter().try_for_each(|key| super::check_name("label", key))?;
+                spread
+                    .iter()
+                    .try_for_each(|key| super::check_name("label", key))?;
                 applied = Applied::Fs(*fs);
             }
             if !self.is_safe(step) {
-                return Err(refuse(format!("the step {step:?} is not safe now; try again")));
+                return Err(refuse(format!(
+                    "the step {step:?} is not safe now; try again"
+                )));
             }
             self.take_step(step);
         }
@@ -92,7 +105,10 @@ impl Config {
             return Err(refuse("a file system needs a mirror"));
         }
         self.retire_empty();
-        if steps.iter().all(|step| matches!(step, Step::AddMirror { .. })) {
+        if steps
+            .iter()
+            .all(|step| matches!(step, Step::AddMirror { .. }))
+        {
             self.revise();
         } else {
             self.epoch = self.epoch.next();
@@ -102,20 +118,32 @@ impl Config {
 
     fn is_safe(&self, step: &Step) -> bool {
         match step {
-            Step::AddCopy { mirror: id, disk, base, from } => self.mirrors.get(id).is_some_and(|mirror| {
-                let has_source = from.is_none_or(|from| mirror.members.iter().any(|copy| copy.disk == from));
+            Step::AddCopy {
+                mirror: id,
+                disk,
+                base,
+                from,
+            } => self.mirrors.get(id).is_some_and(|mirror| {
+                let has_source =
+                    from.is_none_or(|from| mirror.members.iter().any(|copy| copy.disk == from));
                 has_source && self.can_take(*disk, *id) && self.is_free(*disk, *base, mirror.blocks)
             }),
-            Step::DropCopy(mirror, disk) => self.mirrors.get(mirror).is_some_and(|mirror| self.can_spare(mirror, *disk)),
+            Step::DropCopy(mirror, disk) => self
+                .mirrors
+                .get(mirror)
+                .is_some_and(|mirror| self.can_spare(mirror, *disk)),
             Step::AddMirror { fs, blocks, areas } => {
                 let nodes: VecSet<_> = areas.iter().map(|(disk, _)| self.node_of(*disk)).collect();
-                let is_allowed =
-                    self.allowed_regions(*fs).is_none_or(|allowed| u64::from(*blocks) <= allowed.saturating_mul(REGION));
+                let is_allowed = self
+                    .allowed_regions(*fs)
+                    .is_none_or(|allowed| u64::from(*blocks) <= allowed.saturating_mul(REGION));
                 self.filesystems.contains_key(fs)
                     && (*blocks > 0 && blocks % REGION_BLOCKS == 0 && is_allowed)
                     && nodes.len() == areas.len()
                     && areas.iter().any(|(disk, _)| self.serves(*disk))
-                    && areas.iter().all(|(disk, base)| self.is_pooled(*disk) && self.is_free(*disk, *base, *blocks))
+                    && areas.iter().all(|(disk, base)| {
+                        self.is_pooled(*disk) && self.is_free(*disk, *base, *blocks)
+                    })
             }
             Step::AddFs { fs, copies, .. } => fs.0 == self.next.fs && *copies > 0,
         }
@@ -124,25 +152,68 @@ impl Config {
     /// Takes a step without its check. The caller must begin the next revision or epoch.
     pub(crate) fn take_step(&mut self, step: &Step) {
         match step {
-            Step::AddCopy { mirror, disk, base, from } => {
+            Step::AddCopy {
+                mirror,
+                disk,
+                base,
+                from,
+            } => {
                 self.add_copy(*mirror, *disk, *base, self.epoch.next());
-                self.placement.moves.extend(from.map(|from| (*mirror, Move { from, to: *disk })));
+                self.placement
+                    .moves
+                    .extend(from.map(|from| (*mirror, Move { from, to: *disk })));
             }
             Step::DropCopy(id, disk) => {
-                let Some(mirror) = self.mirrors.get_mut(id) else { return };
+                let Some(mirror) = self.mirrors.get_mut(id) else {
+                    return;
+                };
                 let gone = mirror.members.extract_if(.., |copy| copy.disk == *disk);
-                let areas = gone.map(|copy| (*disk, Waste { mirror: *id, base: copy.base, blocks: mirror.blocks })).collect();
+                let areas = gone
+                    .map(|copy| {
+                        (
+                            *disk,
+                            Waste {
+                                mirror: *id,
+                                base: copy.base,
+                                blocks: mirror.blocks,
+                            },
+                        )
+                    })
+                    .collect();
                 self.note_waste(areas);
             }
             Step::AddMirror { fs, blocks, areas } => {
-                let added = self.add_mirrors(*fs, vec![Planned { blocks: *blocks, areas: areas.clone() }]);
-                self.filesystems.entry(*fs).and_modify(|fs| fs.mirrors.extend(added));
+                let added = self.add_mirrors(
+                    *fs,
+                    vec![Planned {
+                        blocks: *blocks,
+                        areas: areas.clone(),
+                    }],
+                );
+                self.filesystems
+                    .entry(*fs)
+                    .and_modify(|fs| fs.mirrors.extend(added));
             }
-            Step::AddFs { fs, name, uuid, copies, sizing, spread } => {
+            Step::AddFs {
+                fs,
+                name,
+                uuid,
+                copies,
+                sizing,
+                spread,
+            } => {
                 self.next.fs += 1;
-                let info = FsInfo { name: name.clone(), uuid: *uuid, copies: *copies, mirrors: Vec::new(), formatted: false };
+                let info = FsInfo {
+                    name: name.clone(),
+                    uuid: *uuid,
+                    copies: *copies,
+                    mirrors: Vec::new(),
+                    formatted: false,
+                };
                 self.filesystems.insert(*fs, info);
-                self.placement.spreads.extend(spread.clone().map(|key| (*fs, key)));
+                self.placement
+                    .spreads
+                    .extend(spread.clone().map(|key| (*fs, key)));
                 if let Sizing::Pooled(limit) = sizing {
                     self.pool.limits.insert(*fs, *limit);
                 }
@@ -150,27 +221,44 @@ impl Config {
         }
     }
 
-    /// Whether a disk may get a copy of a mirror. Late writes to an earlier copy there must not reach the new one.
+    /// Whether a disk may get a copy of a mirror. Late writes to an earlier copy there must not
+    /// reach the new one.
     pub(crate) fn can_take(&self, disk: DiskId, mirror: MirrorId) -> bool {
-        let has_copy = self.mirrors.get(&mirror).is_some_and(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
-        let had_copy = self.disks.get(&disk).is_some_and(|disk| disk.waste.iter().any(|area| area.mirror == mirror));
+        let has_copy = self
+            .mirrors
+            .get(&mirror)
+            .is_some_and(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
+        let had_copy = self
+            .disks
+            .get(&disk)
+            .is_some_and(|disk| disk.waste.iter().any(|area| area.mirror == mirror));
         !has_copy && !had_copy && self.serves(disk) && self.stays(disk)
     }
 
     fn is_free(&self, disk: DiskId, base: u64, blocks: u32) -> bool {
-        let (Some(info), Some(end)) = (self.disks.get(&disk), base.checked_add(blocks.into())) else { return false };
-        let copies = self
-            .mirrors
-            .values()
-            .flat_map(|mirror| mirror.members.iter().filter(|copy| copy.disk == disk).map(|copy| (copy.base, mirror.blocks)));
+        let (Some(info), Some(end)) = (self.disks.get(&disk), base.checked_add(blocks.into()))
+        else {
+            return false;
+        };
+        let copies = self.mirrors.values().flat_map(|mirror| {
+            mirror
+                .members
+                .iter()
+                .filter(|copy| copy.disk == disk)
+                .map(|copy| (copy.base, mirror.blocks))
+        });
         let mut taken = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
-        end <= info.blocks && taken.all(|(start, blocks)| end <= start || start + u64::from(blocks) <= base)
+        end <= info.blocks
+            && taken.all(|(start, blocks)| end <= start || start + u64::from(blocks) <= base)
     }
 
-    /// Whether a mirror is as safe without its copy on a disk, or still as safe as its file system wants.
+    /// Whether a mirror is as safe without its copy on a disk, or still as safe as its file system
+    /// wants.
     pub(crate) fn can_spare(&self, mirror: &MirrorInfo, disk: DiskId) -> bool {
         let keeps = |counts: &dyn Fn(&Member) -> bool| {
-            let needed = self.count_copies(mirror, counts).min(self.wanted(mirror).max(1));
+            let needed = self
+                .count_copies(mirror, counts)
+                .min(self.wanted(mirror).max(1));
             self.count_copies(mirror, |copy| copy.disk != disk && counts(copy)) >= needed
         };
         keeps(&|copy| copy.state == MemberState::InSync) && keeps(&|copy| self.is_current(copy))
@@ -183,8 +271,15 @@ impl Config {
     }
 
     pub(super) fn has_both(&self, mirror: MirrorId, going: Move) -> bool {
-        let copies = self.mirrors.get(&mirror).into_iter().flat_map(|mirror| &mirror.members);
-        copies.filter(|copy| [going.from, going.to].contains(&copy.disk)).count() == 2
+        let copies = self
+            .mirrors
+            .get(&mirror)
+            .into_iter()
+            .flat_map(|mirror| &mirror.members);
+        copies
+            .filter(|copy| [going.from, going.to].contains(&copy.disk))
+            .count()
+            == 2
     }
 
     pub(super) fn forget_ended_moves(&mut self) {

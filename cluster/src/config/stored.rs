@@ -1,7 +1,9 @@
-//! The stored encodings of the configuration: its sections, and its earlier versions. Snapshots contain them, and so does the copy on
-//! each disk.
+//! The stored encodings of the configuration: its sections, and its earlier versions. Snapshots
+//! contain them, and so does the copy on each disk.
 
-use super::{Config, DiskHealth, DiskInfo, FsInfo, JoinTokenInfo, Level, MirrorInfo, NextIds, NodeInfo};
+use super::{
+    Config, DiskHealth, DiskInfo, FsInfo, JoinTokenInfo, Level, MirrorInfo, NextIds, NodeInfo,
+};
 use crate::VecMap;
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use serde::Deserialize;
@@ -26,7 +28,8 @@ fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> postcard::Result<T> {
 }
 
 impl Config {
-    /// Appends the sections to an encoding that contains this configuration. The first three levels each add a part without a tag.
+    /// Appends the sections to an encoding that contains this configuration. The first three levels
+    /// each add a part without a tag.
     ///
     /// # Errors
     /// Those of `postcard`.
@@ -98,12 +101,16 @@ impl Config {
                     SNAPSHOTS => self.snapshots = postcard::from_bytes(&section)?,
                     RETENTION => self.retention = postcard::from_bytes(&section)?,
                     SITES => {
-                        for (fs, sites) in postcard::from_bytes::<Vec<(FsId, super::Sites)>>(&section)? {
+                        for (fs, sites) in
+                            postcard::from_bytes::<Vec<(FsId, super::Sites)>>(&section)?
+                        {
                             self.snapshots.entry(fs).or_default().sites = sites;
                         }
                     }
                     TENANCIES => {
-                        for (fs, tenancies) in postcard::from_bytes::<Vec<(FsId, super::Tenancies)>>(&section)? {
+                        for (fs, tenancies) in
+                            postcard::from_bytes::<Vec<(FsId, super::Tenancies)>>(&section)?
+                        {
                             self.snapshots.entry(fs).or_default().tenancies = tenancies;
                         }
                     }
@@ -150,14 +157,58 @@ struct Disk2 {
 
 impl From<Config2> for Config {
     fn from(old: Config2) -> Config {
-        let Config2 { cluster, name, epoch, nodes, disks, mirrors, filesystems, tokens, next } = old;
+        let Config2 {
+            cluster,
+            name,
+            epoch,
+            nodes,
+            disks,
+            mirrors,
+            filesystems,
+            tokens,
+            next,
+        } = old;
         let nodes = nodes.into_iter().map(|(id, node)| {
-            let Node2 { name, addr, up, incarnation, voter, changed, recovered } = node;
-            (id, NodeInfo { name, addr, up, incarnation, voter, changed, recovered, ..NodeInfo::default() })
+            let Node2 {
+                name,
+                addr,
+                up,
+                incarnation,
+                voter,
+                changed,
+                recovered,
+            } = node;
+            (
+                id,
+                NodeInfo {
+                    name,
+                    addr,
+                    up,
+                    incarnation,
+                    voter,
+                    changed,
+                    recovered,
+                    ..NodeInfo::default()
+                },
+            )
         });
         let disks = disks.into_iter().map(|(id, disk)| {
-            let Disk2 { node, uuid, blocks, health } = disk;
-            (id, DiskInfo { node, uuid, blocks, health, ..DiskInfo::default() })
+            let Disk2 {
+                node,
+                uuid,
+                blocks,
+                health,
+            } = disk;
+            (
+                id,
+                DiskInfo {
+                    node,
+                    uuid,
+                    blocks,
+                    health,
+                    ..DiskInfo::default()
+                },
+            )
         });
         Config {
             cluster,
@@ -167,7 +218,18 @@ impl From<Config2> for Config {
             disks: disks.collect(),
             mirrors,
             filesystems,
-            tokens: tokens.into_iter().map(|(hash, expires_unix)| (hash, JoinTokenInfo { expires_unix, uses: None })).collect(),
+            tokens: tokens
+                .into_iter()
+                .map(|(hash, expires_unix)| {
+                    (
+                        hash,
+                        JoinTokenInfo {
+                            expires_unix,
+                            uses: None,
+                        },
+                    )
+                })
+                .collect(),
             next,
             ..Config::default()
         }
@@ -176,10 +238,38 @@ impl From<Config2> for Config {
 
 /// Encodes a configuration as version 2 did, without the fields that were added later.
 pub fn encode_2(c: &Config) -> Vec<u8> {
-    let node = |n: &NodeInfo| (n.name.clone(), n.addr.clone(), n.up, n.incarnation, n.voter, n.changed, n.recovered);
+    let node = |n: &NodeInfo| {
+        (
+            n.name.clone(),
+            n.addr.clone(),
+            n.up,
+            n.incarnation,
+            n.voter,
+            n.changed,
+            n.recovered,
+        )
+    };
     let nodes: VecMap<_, _> = c.nodes.iter().map(|(id, n)| (id, node(n))).collect();
-    let disks: VecMap<_, _> = c.disks.iter().map(|(id, d)| (id, (d.node, d.uuid, d.blocks, d.health))).collect();
-    let tokens: VecMap<_, _> = c.tokens.iter().map(|(hash, token)| (hash, token.expires_unix)).collect();
-    let old = (c.cluster, &c.name, c.epoch, nodes, disks, &c.mirrors, &c.filesystems, tokens, &c.next);
+    let disks: VecMap<_, _> = c
+        .disks
+        .iter()
+        .map(|(id, d)| (id, (d.node, d.uuid, d.blocks, d.health)))
+        .collect();
+    let tokens: VecMap<_, _> = c
+        .tokens
+        .iter()
+        .map(|(hash, token)| (hash, token.expires_unix))
+        .collect();
+    let old = (
+        c.cluster,
+        &c.name,
+        c.epoch,
+        nodes,
+        disks,
+        &c.mirrors,
+        &c.filesystems,
+        tokens,
+        &c.next,
+    );
     postcard::to_allocvec(&old).unwrap_or_default()
 }

@@ -1,12 +1,16 @@
-//! Tenancies: the rights of nodes to use a directory with a quota, alone or with others. `docs/protocol.md` explains the fence.
+//! Tenancies: the rights of nodes to use a directory with a quota, alone or with others.
+//! `docs/protocol.md` explains the fence.
 //!
 //! Invariants:
 //! - No two tenancies conflict, unless one of them is lost.
-//! - A node loses a tenancy only while it is down. So it knows of the loss before it gets a token again.
+//! - A node loses a tenancy only while it is down. So it knows of the loss before it gets a token
+//!   again.
 //! - Only the node itself ends its fence.
-//! - Each command with an effect raises the revision of the snapshots. So no commit passes that was prepared for other tenancies.
+//! - Each command with an effect raises the revision of the snapshots. So no commit passes that was
+//!   prepared for other tenancies.
 //!
-//! Excludes: the commit that the fence refuses (`fs`), and the unwritten changes that it drops (`sld`).
+//! Excludes: the commit that the fence refuses (`fs`), and the unwritten changes that it drops
+//! (`sld`).
 
 use super::{Applied, Config, Level, refuse};
 use crate::VecMap;
@@ -38,7 +42,8 @@ pub enum Standing {
     Held,
     /// Another node took the directory while this one was down.
     Lost,
-    /// The node has taken it again. Its programs may have read outdated data, so the fence stands until the user has ended them.
+    /// The node has taken it again. Its programs may have read outdated data, so the fence stands
+    /// until the user has ended them.
     Regained,
 }
 
@@ -68,14 +73,16 @@ pub struct Tenancy {
     pub term: Term,
 }
 
-/// The tenancies of one file system, by the projects of their directories. No number of a project returns.
+/// The tenancies of one file system, by the projects of their directories. No number of a project
+/// returns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenancies(VecMap<u32, Vec<Tenancy>>);
 
 /// See [`super::PoolCommand::Tenancies`]. Add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TenancyCommand {
-    /// Grants a tenancy of a project, and evicts the nodes that are down. Ignored while others are [`Config::in_the_way`].
+    /// Grants a tenancy of a project, and evicts the nodes that are down. Ignored while others are
+    /// [`Config::in_the_way`].
     Take(u32, Tenancy),
     /// Makes a node's regained tenancy of a directory a held one, for one user.
     Lift(NodeId, u64, String),
@@ -97,8 +104,14 @@ impl Tenancy {
     }
 
     fn keeps_out(&self, new: &Tenancy) -> bool {
-        let tolerated = if self.node == new.node { Access::Exclusive } else { Access::Shared };
-        let counts = self.standing != Standing::Lost && !self.has_tenant_of(new) && !self.is_from_before(new);
+        let tolerated = if self.node == new.node {
+            Access::Exclusive
+        } else {
+            Access::Shared
+        };
+        let counts = self.standing != Standing::Lost
+            && !self.has_tenant_of(new)
+            && !self.is_from_before(new);
         counts && self.access.max(new.access) > tolerated
     }
 }
@@ -130,24 +143,45 @@ impl Tenancies {
     /// Whether the programs of a node may change nothing in a project.
     #[must_use]
     pub fn fences(&self, node: NodeId, project: u32) -> bool {
-        self.of(project).iter().any(|own| own.node == node && own.standing != Standing::Held)
+        self.of(project)
+            .iter()
+            .any(|own| own.node == node && own.standing != Standing::Held)
     }
 
     /// Whether a node keeps all others out of a project, and has no fence there.
     #[must_use]
     pub fn is_alone(&self, node: NodeId, project: u32) -> bool {
-        self.of(project).iter().any(|own| own.node == node && own.access > Access::Shared) && !self.fences(node, project)
+        self.of(project)
+            .iter()
+            .any(|own| own.node == node && own.access > Access::Shared)
+            && !self.fences(node, project)
     }
 
-    /// Adds a tenancy that no live one keeps out. The nodes of the dead ones lose all that they have of the project.
+    /// Adds a tenancy that no live one keeps out. The nodes of the dead ones lose all that they
+    /// have of the project.
     pub fn grant(&mut self, project: u32, new: Tenancy) {
         let all = self.0.entry(project).or_default();
-        let evicted = Vec::from_iter(all.iter().filter(|other| other.keeps_out(&new)).map(|other| other.node));
-        all.iter_mut().filter(|other| evicted.contains(&other.node)).for_each(|other| other.standing = Standing::Lost);
+        let evicted = Vec::from_iter(
+            all.iter()
+                .filter(|other| other.keeps_out(&new))
+                .map(|other| other.node),
+        );
+        all.iter_mut()
+            .filter(|other| evicted.contains(&other.node))
+            .for_each(|other| other.standing = Standing::Lost);
         all.retain(|other| !other.is_from_before(&new));
-        let has_gap = all.iter().any(|old| old.has_tenant_of(&new) && old.standing != Standing::Held);
+        let has_gap = all
+            .iter()
+            .any(|old| old.has_tenant_of(&new) && old.standing != Standing::Held);
         all.retain(|old| !old.has_tenant_of(&new));
-        all.push(Tenancy { standing: if has_gap { Standing::Regained } else { Standing::Held }, ..new });
+        all.push(Tenancy {
+            standing: if has_gap {
+                Standing::Regained
+            } else {
+                Standing::Held
+            },
+            ..new
+        });
     }
 
     fn end(&mut self, is_over: &dyn Fn(&Tenancy) -> bool) {
@@ -163,44 +197,75 @@ impl Config {
     #[must_use]
     pub fn in_the_way(&self, fs: FsId, project: u32, new: &Tenancy) -> Vec<&Tenancy> {
         let all = self.snapshots_of(fs).tenancies.of(project).iter();
-        all.filter(|other| other.keeps_out(new) && self.nodes.get(&other.node).is_some_and(|node| node.up)).collect()
+        all.filter(|other| {
+            other.keeps_out(new) && self.nodes.get(&other.node).is_some_and(|node| node.up)
+        })
+        .collect()
     }
 
     /// A node that has left the cluster can release nothing.
     pub(super) fn forget_removed_tenants(&mut self) {
-        self.snapshots.values_mut().for_each(|own| own.tenancies.end(&|own| !self.nodes.contains_key(&own.node)));
+        self.snapshots.values_mut().for_each(|own| {
+            own.tenancies
+                .end(&|own| !self.nodes.contains_key(&own.node))
+        });
     }
 
-    pub(super) fn change_tenancies(&mut self, fs: FsId, command: &TenancyCommand) -> Result<(), Applied> {
+    pub(super) fn change_tenancies(
+        &mut self,
+        fs: FsId,
+        command: &TenancyCommand,
+    ) -> Result<(), Applied> {
         if self.level < Level::TENANCIES {
-            return Err(refuse("not all nodes have reported a version with tenancies yet"));
+            return Err(refuse(
+                "not all nodes have reported a version with tenancies yet",
+            ));
         }
         self.filesystem(fs)?;
         let mut all = self.snapshots_of(fs).tenancies.clone();
         match command {
             TenancyCommand::Take(_, new) if !(1..=USER_BYTES_MAX).contains(&new.user.len()) => {
-                return Err(refuse(format!("the user of a tenancy needs a name of 1 to {USER_BYTES_MAX} bytes")));
+                return Err(refuse(format!(
+                    "the user of a tenancy needs a name of 1 to {USER_BYTES_MAX} bytes"
+                )));
             }
-            TenancyCommand::Take(_, new) if !self.nodes.get(&new.node).is_some_and(|node| node.up) => {
-                return Err(refuse("the cluster has declared this node dead; try again when it has returned"));
+            TenancyCommand::Take(_, new)
+                if !self.nodes.get(&new.node).is_some_and(|node| node.up) =>
+            {
+                return Err(refuse(
+                    "the cluster has declared this node dead; try again when it has returned",
+                ));
             }
-            TenancyCommand::Take(project, new) if !self.in_the_way(fs, *project, new).is_empty() => {}
+            TenancyCommand::Take(project, new)
+                if !self.in_the_way(fs, *project, new).is_empty() => {}
             TenancyCommand::Take(project, new) => {
                 all.grant(*project, new.clone());
                 if all.all().count() > TENANCIES_MAX {
-                    return Err(refuse(format!("a file system has at most {TENANCIES_MAX} tenancies; use a second one")));
+                    return Err(refuse(format!(
+                        "a file system has at most {TENANCIES_MAX} tenancies; use a second one"
+                    )));
                 }
             }
             TenancyCommand::Lift(node, dir, user) => {
-                let mut own = all.0.values_mut().flatten().filter(|own| (own.node, own.dir, &own.user) == (*node, *dir, user));
+                let mut own = all
+                    .0
+                    .values_mut()
+                    .flatten()
+                    .filter(|own| (own.node, own.dir, &own.user) == (*node, *dir, user));
                 let own = own.rfind(|own| own.standing != Standing::Lost);
-                own.ok_or_else(|| refuse("this node has lost the directory, or has never had it; take it first"))?.standing =
-                    Standing::Held;
+                own.ok_or_else(|| {
+                    refuse("this node has lost the directory, or has never had it; take it first")
+                })?
+                .standing = Standing::Held;
             }
             TenancyCommand::Release(node, dir, user) => {
-                all.end(&|own| (own.node, &own.user) == (*node, user) && dir.is_none_or(|dir| dir == own.dir));
+                all.end(&|own| {
+                    (own.node, &own.user) == (*node, user) && dir.is_none_or(|dir| dir == own.dir)
+                });
             }
-            TenancyCommand::Expire(node, term) => all.end(&|own| (own.node, own.term) == (*node, *term)),
+            TenancyCommand::Expire(node, term) => {
+                all.end(&|own| (own.node, own.term) == (*node, *term))
+            }
         }
         if all != self.snapshots_of(fs).tenancies {
             let own = self.snapshots.entry(fs).or_default();
@@ -223,19 +288,54 @@ mod tests {
     const DIR: u64 = 70;
 
     fn config() -> Config {
-        let info = FsInfo { name: "data".into(), uuid: [1; 16], copies: 1, mirrors: Vec::new(), formatted: true };
-        let nodes = (1..=3).map(|node| (NodeId(node), NodeInfo { up: true, ..NodeInfo::default() })).collect();
-        Config { level: Level::TENANCIES, filesystems: [(FS, info)].into(), nodes, ..Config::default() }
+        let info = FsInfo {
+            name: "data".into(),
+            uuid: [1; 16],
+            copies: 1,
+            mirrors: Vec::new(),
+            formatted: true,
+        };
+        let nodes = (1..=3)
+            .map(|node| {
+                (
+                    NodeId(node),
+                    NodeInfo {
+                        up: true,
+                        ..NodeInfo::default()
+                    },
+                )
+            })
+            .collect();
+        Config {
+            level: Level::TENANCIES,
+            filesystems: [(FS, info)].into(),
+            nodes,
+            ..Config::default()
+        }
     }
 
     fn tenancy(node: u32, user: &str, access: Access) -> Tenancy {
-        Tenancy { node: NodeId(node), dir: DIR, user: user.into(), access, standing: Held, term: Term::default() }
+        Tenancy {
+            node: NodeId(node),
+            dir: DIR,
+            user: user.into(),
+            access,
+            standing: Held,
+            term: Term::default(),
+        }
     }
 
     /// Returns the node and the standing of each tenancy afterwards.
     fn change(config: &mut Config, command: &TenancyCommand) -> Option<Vec<(u32, Standing)>> {
         config.change_tenancies(FS, command).ok()?;
-        Some(config.snapshots_of(FS).tenancies.all().map(|own| (own.node.0, own.standing)).collect())
+        Some(
+            config
+                .snapshots_of(FS)
+                .tenancies
+                .all()
+                .map(|own| (own.node.0, own.standing))
+                .collect(),
+        )
     }
 
     fn take(config: &mut Config, node: u32, user: &str, access: Access) -> Vec<(u32, Standing)> {
@@ -254,25 +354,44 @@ mod tests {
             take(&mut config, node, "b", second).len() == 2
         };
         let all = [Shared, Exclusive, Sole];
-        assert_eq!(all.map(|a| all.map(|b| fits(a, 1, b))), [[true, true, false], [true, true, false], [false; 3]]);
-        assert_eq!(all.map(|a| all.map(|b| fits(a, 2, b))), [[true, false, false], [false; 3], [false; 3]]);
+        assert_eq!(
+            all.map(|a| all.map(|b| fits(a, 1, b))),
+            [[true, true, false], [true, true, false], [false; 3]]
+        );
+        assert_eq!(
+            all.map(|a| all.map(|b| fits(a, 2, b))),
+            [[true, false, false], [false; 3], [false; 3]]
+        );
     }
 
     #[test]
     fn the_fence_stands_until_its_lift() {
         let (mut config, lift) = (config(), Lift(NodeId(1), DIR, "a".into()));
-        let is_fenced = |config: &Config| config.snapshots_of(FS).tenancies.fences(NodeId(1), PROJECT);
+        let is_fenced =
+            |config: &Config| config.snapshots_of(FS).tenancies.fences(NodeId(1), PROJECT);
         take(&mut config, 1, "a", Exclusive);
         set_up(&mut config, 1, false);
-        assert!(change(&mut config, &Take(PROJECT, tenancy(1, "late", Shared))).is_none() && !is_fenced(&config));
+        assert!(
+            change(&mut config, &Take(PROJECT, tenancy(1, "late", Shared))).is_none()
+                && !is_fenced(&config)
+        );
         assert_eq!(take(&mut config, 2, "b", Shared), [(1, Lost), (2, Held)]);
         set_up(&mut config, 1, true);
         assert_eq!(take(&mut config, 1, "a", Exclusive), [(1, Lost), (2, Held)]);
-        assert_eq!(change(&mut config, &Release(NodeId(2), None, "b".into())).unwrap(), [(1, Lost)]);
+        assert_eq!(
+            change(&mut config, &Release(NodeId(2), None, "b".into())).unwrap(),
+            [(1, Lost)]
+        );
         assert!(change(&mut config, &lift).is_none() && is_fenced(&config));
-        assert!((0..2).all(|_| take(&mut config, 1, "a", Exclusive) == [(1, Regained)]) && is_fenced(&config));
+        assert!(
+            (0..2).all(|_| take(&mut config, 1, "a", Exclusive) == [(1, Regained)])
+                && is_fenced(&config)
+        );
         assert_eq!(take(&mut config, 2, "b", Shared), [(1, Regained)]);
-        assert!((0..2).all(|_| change(&mut config, &lift).unwrap() == [(1, Held)]) && !is_fenced(&config));
+        assert!(
+            (0..2).all(|_| change(&mut config, &lift).unwrap() == [(1, Held)])
+                && !is_fenced(&config)
+        );
     }
 
     #[test]
@@ -284,17 +403,37 @@ mod tests {
         let before = config.clone();
         take(&mut config, 3, "c", Exclusive);
         assert_eq!(config, before);
-        assert_eq!(take(&mut config, 3, "c", Shared), [(1, Held), (2, Held), (3, Held)]);
+        assert_eq!(
+            take(&mut config, 3, "c", Shared),
+            [(1, Held), (2, Held), (3, Held)]
+        );
     }
 
     #[test]
     fn boots_and_removals_end_tenancies() {
-        let (mut config, term) = (config(), Term { boot: 9, process: None });
+        let (mut config, term) = (
+            config(),
+            Term {
+                boot: 9,
+                process: None,
+            },
+        );
         take(&mut config, 1, "a", Sole);
-        let later = Tenancy { term, ..tenancy(1, "b", Shared) };
-        assert_eq!(change(&mut config, &Take(PROJECT, later)).unwrap(), [(1, Held)]);
+        let later = Tenancy {
+            term,
+            ..tenancy(1, "b", Shared)
+        };
+        assert_eq!(
+            change(&mut config, &Take(PROJECT, later)).unwrap(),
+            [(1, Held)]
+        );
         take(&mut config, 2, "c", Shared);
-        assert_eq!(change(&mut config, &Expire(NodeId(1), Term::default())).unwrap().len(), 2);
+        assert_eq!(
+            change(&mut config, &Expire(NodeId(1), Term::default()))
+                .unwrap()
+                .len(),
+            2
+        );
         config.nodes.remove(&NodeId(2));
         config.forget_removed_tenants();
         assert_eq!(change(&mut config, &Expire(NodeId(1), term)).unwrap(), []);
@@ -304,10 +443,21 @@ mod tests {
     #[test]
     fn tenancies_have_a_section_of_their_own() {
         let mut config = config();
-        assert!(["", &"x".repeat(129)].iter().all(|user| change(&mut config, &Take(PROJECT, tenancy(1, user, Sole))).is_none()));
+        assert!(
+            ["", &"x".repeat(129)].iter().all(|user| change(
+                &mut config,
+                &Take(PROJECT, tenancy(1, user, Sole))
+            )
+            .is_none())
+        );
         take(&mut config, 1, "a", Sole);
-        let mut read = Config { filesystems: config.filesystems.clone(), nodes: config.nodes.clone(), ..Config::default() };
-        read.read_sections(&config.append_sections(Vec::new()).unwrap()).unwrap();
+        let mut read = Config {
+            filesystems: config.filesystems.clone(),
+            nodes: config.nodes.clone(),
+            ..Config::default()
+        };
+        read.read_sections(&config.append_sections(Vec::new()).unwrap())
+            .unwrap();
         assert_eq!((read.snapshots_of(FS).revision, read), (1, config));
     }
 }

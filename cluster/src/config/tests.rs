@@ -8,9 +8,18 @@ const REGION: u32 = crate::ids::REGION_BLOCKS;
 
 fn cluster(nodes: u32, regions: u32) -> Config {
     let mut config = Config::default();
-    ok(&mut config, Command::Init { cluster: [7; 16], name: "test".into() });
+    ok(
+        &mut config,
+        Command::Init {
+            cluster: [7; 16],
+            name: "test".into(),
+        },
+    );
     for n in 1..=nodes {
-        let joined = config.apply(&Command::NodeJoin { name: format!("n{n}"), addr: format!("10.0.0.{n}:7000") });
+        let joined = config.apply(&Command::NodeJoin {
+            name: format!("n{n}"),
+            addr: format!("10.0.0.{n}:7000"),
+        });
         assert_eq!(joined, Applied::Node(NodeId(n)));
         up(&mut config, n, 1);
         if regions > 0 {
@@ -44,19 +53,44 @@ fn refused(config: &mut Config, command: Command) -> String {
 
 fn up(config: &mut Config, n: u32, incarnation: u64) {
     let addr = format!("10.0.0.{n}:7000");
-    ok(config, Command::NodeUp { node: NodeId(n), incarnation: Incarnation(incarnation), addr });
+    ok(
+        config,
+        Command::NodeUp {
+            node: NodeId(n),
+            incarnation: Incarnation(incarnation),
+            addr,
+        },
+    );
 }
 
 fn down(config: &mut Config, nodes: &[(u32, u64)]) {
-    ok(config, Command::NodesDown { nodes: nodes.iter().map(|&(n, i)| (NodeId(n), Incarnation(i))).collect() });
+    ok(
+        config,
+        Command::NodesDown {
+            nodes: nodes
+                .iter()
+                .map(|&(n, i)| (NodeId(n), Incarnation(i)))
+                .collect(),
+        },
+    );
 }
 
 fn settle(config: &mut Config) {
-    ok(config, Command::Recovered { epoch: config.epoch });
+    ok(
+        config,
+        Command::Recovered {
+            epoch: config.epoch,
+        },
+    );
 }
 
 fn create(config: &mut Config, name: &str, copies: u8, blocks: Option<u64>) -> FsId {
-    match config.apply(&Command::FsCreate { name: name.into(), uuid: [9; 16], copies, blocks }) {
+    match config.apply(&Command::FsCreate {
+        name: name.into(),
+        uuid: [9; 16],
+        copies,
+        blocks,
+    }) {
         Applied::Fs(id) => {
             config.check_invariants();
             id
@@ -66,8 +100,11 @@ fn create(config: &mut Config, name: &str, copies: u8, blocks: Option<u64>) -> F
 }
 
 fn states(config: &Config, mirror: u32) -> Vec<(u32, MemberState)> {
-    let mut states: Vec<_> =
-        config.mirrors[&MirrorId(mirror)].members.iter().map(|m| (config.node_of(m.disk).unwrap().0, m.state)).collect();
+    let mut states: Vec<_> = config.mirrors[&MirrorId(mirror)]
+        .members
+        .iter()
+        .map(|m| (config.node_of(m.disk).unwrap().0, m.state))
+        .collect();
     states.sort_by_key(|s| s.0);
     states
 }
@@ -79,21 +116,71 @@ mod moves;
 #[test]
 fn a_cluster_is_initialized_exactly_once() {
     let mut config = Config::default();
-    refused(&mut config, Command::NodeJoin { name: "a".into(), addr: "a:1".into() });
-    ok(&mut config, Command::Init { cluster: [1; 16], name: "c".into() });
-    refused(&mut config, Command::Init { cluster: [2; 16], name: "d".into() });
+    refused(
+        &mut config,
+        Command::NodeJoin {
+            name: "a".into(),
+            addr: "a:1".into(),
+        },
+    );
+    ok(
+        &mut config,
+        Command::Init {
+            cluster: [1; 16],
+            name: "c".into(),
+        },
+    );
+    refused(
+        &mut config,
+        Command::Init {
+            cluster: [2; 16],
+            name: "d".into(),
+        },
+    );
 }
 
 #[test]
 fn names_and_addresses_are_unique() {
     let mut config = cluster(2, 0);
-    refused(&mut config, Command::NodeJoin { name: "n1".into(), addr: "x:1".into() });
-    refused(&mut config, Command::NodeJoin { name: "n3".into(), addr: "10.0.0.1:7000".into() });
-    refused(&mut config, Command::NodeJoin { name: "bad name".into(), addr: "x:1".into() });
-    let join = Command::NodeJoin { name: "n3".into(), addr: "x:1".into() };
+    refused(
+        &mut config,
+        Command::NodeJoin {
+            name: "n1".into(),
+            addr: "x:1".into(),
+        },
+    );
+    refused(
+        &mut config,
+        Command::NodeJoin {
+            name: "n3".into(),
+            addr: "10.0.0.1:7000".into(),
+        },
+    );
+    refused(
+        &mut config,
+        Command::NodeJoin {
+            name: "bad name".into(),
+            addr: "x:1".into(),
+        },
+    );
+    let join = Command::NodeJoin {
+        name: "n3".into(),
+        addr: "x:1".into(),
+    };
     assert_eq!(config.apply(&join), Applied::Node(NodeId(3)));
-    assert_eq!(config.apply(&join), Applied::Node(NodeId(3)), "a repeated join of a node that never was up");
-    refused(&mut config, Command::NodeUp { node: NodeId(3), incarnation: Incarnation(1), addr: "10.0.0.1:7000".into() });
+    assert_eq!(
+        config.apply(&join),
+        Applied::Node(NodeId(3)),
+        "a repeated join of a node that never was up"
+    );
+    refused(
+        &mut config,
+        Command::NodeUp {
+            node: NodeId(3),
+            incarnation: Incarnation(1),
+            addr: "10.0.0.1:7000".into(),
+        },
+    );
 }
 
 #[test]
@@ -104,10 +191,21 @@ fn member_changes_begin_epochs() {
     assert_eq!((config.epoch, config.up().len()), (Epoch(4), 1));
     down(&mut config, &[(2, 1)]);
     assert_eq!(config.epoch, Epoch(4), "down already");
-    refused(&mut config, Command::NodeUp { node: NodeId(2), incarnation: Incarnation(1), addr: "10.0.0.2:7000".into() });
+    refused(
+        &mut config,
+        Command::NodeUp {
+            node: NodeId(2),
+            incarnation: Incarnation(1),
+            addr: "10.0.0.2:7000".into(),
+        },
+    );
     up(&mut config, 2, 2);
     down(&mut config, &[(2, 1)]);
-    assert_eq!((config.epoch, config.up().len()), (Epoch(5), 2), "an older incarnation was declared dead");
+    assert_eq!(
+        (config.epoch, config.up().len()),
+        (Epoch(5), 2),
+        "an older incarnation was declared dead"
+    );
 }
 
 #[test]
@@ -115,14 +213,22 @@ fn two_copies_balance_across_three_nodes() {
     let mut config = cluster(3, 80);
     let fs = create(&mut config, "home", 2, None);
     let info = &config.filesystems[&fs];
-    assert!((6..=12).contains(&info.mirrors.len()), "{} mirrors", info.mirrors.len());
+    assert!(
+        (6..=12).contains(&info.mirrors.len()),
+        "{} mirrors",
+        info.mirrors.len()
+    );
     assert_eq!(info.mirrors[0], MirrorId(1));
     let mut pairs: VecMap<Vec<u32>, usize> = VecMap::new();
     let mut first: VecMap<DiskId, usize> = VecMap::new();
     let mut used = 0;
     for id in &info.mirrors {
         let mirror = &config.mirrors[id];
-        let mut nodes: Vec<u32> = mirror.members.iter().map(|m| config.node_of(m.disk).unwrap().0).collect();
+        let mut nodes: Vec<u32> = mirror
+            .members
+            .iter()
+            .map(|m| config.node_of(m.disk).unwrap().0)
+            .collect();
         nodes.sort_unstable();
         *pairs.entry(nodes).or_default() += 1;
         *first.entry(mirror.members[0].disk).or_default() += 1;
@@ -130,8 +236,14 @@ fn two_copies_balance_across_three_nodes() {
     }
     assert_eq!(used, 120, "all space is used");
     assert_eq!(pairs.len(), 3);
-    assert!(pairs.values().max().unwrap() - pairs.values().min().unwrap() <= 1, "{pairs:?}");
-    assert!(first.values().max().unwrap() - first.values().min().unwrap() <= 1, "{first:?}");
+    assert!(
+        pairs.values().max().unwrap() - pairs.values().min().unwrap() <= 1,
+        "{pairs:?}"
+    );
+    assert!(
+        first.values().max().unwrap() - first.values().min().unwrap() <= 1,
+        "{first:?}"
+    );
 }
 
 #[test]
@@ -139,11 +251,23 @@ fn mirrors_fit_small_and_uneven_disks() {
     let mut config = cluster(3, 1);
     create(&mut config, "tiny", 2, None);
     assert_eq!(config.mirrors.len(), 1);
-    let why = refused(&mut config, Command::FsCreate { name: "more".into(), uuid: [1; 16], copies: 2, blocks: None });
+    let why = refused(
+        &mut config,
+        Command::FsCreate {
+            name: "more".into(),
+            uuid: [1; 16],
+            copies: 2,
+            blocks: None,
+        },
+    );
     assert!(why.contains("too little"), "{why}");
 
     let mut config = cluster(2, 10);
-    let big = Command::DiskAdd { node: NodeId(1), uuid: [77; 16], blocks: u64::from(300 * REGION) };
+    let big = Command::DiskAdd {
+        node: NodeId(1),
+        uuid: [77; 16],
+        blocks: u64::from(300 * REGION),
+    };
     config.apply(&big);
     create(&mut config, "two", 2, None);
     let space: u32 = config.mirrors.values().map(|m| m.blocks / REGION).sum();
@@ -154,9 +278,33 @@ fn mirrors_fit_small_and_uneven_disks() {
     let space: u32 = config.mirrors.values().map(|m| m.blocks / REGION).sum();
     assert!((20..=26).contains(&space), "{space}");
     create(&mut config, "b", 1, None);
-    refused(&mut config, Command::FsCreate { name: "a".into(), uuid: [1; 16], copies: 1, blocks: None });
-    refused(&mut config, Command::FsCreate { name: "c".into(), uuid: [1; 16], copies: 0, blocks: None });
-    let why = refused(&mut config, Command::FsCreate { name: "c".into(), uuid: [1; 16], copies: 5, blocks: None });
+    refused(
+        &mut config,
+        Command::FsCreate {
+            name: "a".into(),
+            uuid: [1; 16],
+            copies: 1,
+            blocks: None,
+        },
+    );
+    refused(
+        &mut config,
+        Command::FsCreate {
+            name: "c".into(),
+            uuid: [1; 16],
+            copies: 0,
+            blocks: None,
+        },
+    );
+    let why = refused(
+        &mut config,
+        Command::FsCreate {
+            name: "c".into(),
+            uuid: [1; 16],
+            copies: 5,
+            blocks: None,
+        },
+    );
     assert!(why.contains("5 nodes"), "{why}");
 }
 
@@ -164,8 +312,19 @@ fn mirrors_fit_small_and_uneven_disks() {
 fn impossible_sizes_are_refused() {
     let mut config = cluster(3, 8);
     let blocks = Some(13 * u64::from(REGION));
-    let why = refused(&mut config, Command::FsCreate { name: "c".into(), uuid: [1; 16], copies: 2, blocks });
-    assert!(why.contains("832 MiB requested, 768 MiB available"), "{why}");
+    let why = refused(
+        &mut config,
+        Command::FsCreate {
+            name: "c".into(),
+            uuid: [1; 16],
+            copies: 2,
+            blocks,
+        },
+    );
+    assert!(
+        why.contains("832 MiB requested, 768 MiB available"),
+        "{why}"
+    );
     create(&mut config, "c", 2, Some(12 * u64::from(REGION)));
 }
 
@@ -174,27 +333,61 @@ fn file_systems_grow_into_free_space() {
     let mut config = cluster(3, 24);
     let fs = create(&mut config, "a", 2, None);
     let mirrors = config.filesystems[&fs].mirrors.len() as u32;
-    let grow = |blocks| Command::FsGrow { fs, mirrors, blocks };
-    assert!(refused(&mut config, grow(None)).contains("there is no file system"), "its mkfs has not finished");
+    let grow = |blocks| Command::FsGrow {
+        fs,
+        mirrors,
+        blocks,
+    };
+    assert!(
+        refused(&mut config, grow(None)).contains("there is no file system"),
+        "its mkfs has not finished"
+    );
     ok(&mut config, Command::FsFormatted { fs });
     assert!(refused(&mut config, grow(None)).contains("too little free space"));
-    let size = |config: &Config| config.mirrors.values().map(|m| u64::from(m.blocks / REGION)).sum::<u64>();
+    let size = |config: &Config| {
+        config
+            .mirrors
+            .values()
+            .map(|m| u64::from(m.blocks / REGION))
+            .sum::<u64>()
+    };
     let before = (size(&config), config.filesystems[&fs].mirrors.clone());
     for n in [1, 2] {
-        config.apply(&Command::DiskAdd { node: NodeId(n), uuid: [n as u8 + 10; 16], blocks: u64::from(16 * REGION) });
+        config.apply(&Command::DiskAdd {
+            node: NodeId(n),
+            uuid: [n as u8 + 10; 16],
+            blocks: u64::from(16 * REGION),
+        });
         if n == 1 {
-            assert!(refused(&mut config, grow(None)).contains("too little free space"), "both copies would be on one node");
+            assert!(
+                refused(&mut config, grow(None)).contains("too little free space"),
+                "both copies would be on one node"
+            );
         }
     }
     ok(&mut config, grow(Some(u64::from(4 * REGION))));
-    assert!((before.0 + 4..before.0 + 8).contains(&size(&config)), "{}", size(&config));
+    assert!(
+        (before.0 + 4..before.0 + 8).contains(&size(&config)),
+        "{}",
+        size(&config)
+    );
     let once = config.clone();
     ok(&mut config, grow(None));
     assert_eq!(config, once, "a duplicate command does nothing");
     let mirrors = config.filesystems[&fs].mirrors.len() as u32;
-    ok(&mut config, Command::FsGrow { fs, mirrors, blocks: None });
+    ok(
+        &mut config,
+        Command::FsGrow {
+            fs,
+            mirrors,
+            blocks: None,
+        },
+    );
     assert_eq!(size(&config), before.0 + 16);
-    assert!(config.filesystems[&fs].mirrors.starts_with(&before.1), "the first mirror has the superblock");
+    assert!(
+        config.filesystems[&fs].mirrors.starts_with(&before.1),
+        "the first mirror has the superblock"
+    );
 }
 
 #[test]
@@ -203,17 +396,34 @@ fn a_returning_node_syncs_from_its_epoch() {
     create(&mut config, "fs", 2, None);
     assert_eq!(config.epoch, Epoch(2));
     down(&mut config, &[(2, 1)]);
-    assert_eq!(states(&config, 1), [(1, InSync), (2, Stale { since: Epoch(2) })]);
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (2, Stale { since: Epoch(2) })]
+    );
     settle(&mut config);
     up(&mut config, 2, 2);
-    assert_eq!(states(&config, 1), [(1, InSync), (2, Syncing { since: Epoch(2) })]);
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (2, Syncing { since: Epoch(2) })]
+    );
     settle(&mut config);
     down(&mut config, &[(2, 2)]);
-    assert_eq!(states(&config, 1)[1].1, Stale { since: Epoch(2) }, "it has not caught up, so `since` stays");
+    assert_eq!(
+        states(&config, 1)[1].1,
+        Stale { since: Epoch(2) },
+        "it has not caught up, so `since` stays"
+    );
     up(&mut config, 2, 3);
-    let synced = |epoch| Command::MembersSynced { copies: vec![(MirrorId(1), DiskId(2))], epoch: Epoch(epoch) };
+    let synced = |epoch| Command::MembersSynced {
+        copies: vec![(MirrorId(1), DiskId(2))],
+        epoch: Epoch(epoch),
+    };
     ok(&mut config, synced(5));
-    assert_eq!(states(&config, 1)[1].1, Syncing { since: Epoch(2) }, "reported by an earlier incarnation");
+    assert_eq!(
+        states(&config, 1)[1].1,
+        Syncing { since: Epoch(2) },
+        "reported by an earlier incarnation"
+    );
     ok(&mut config, synced(6));
     assert_eq!((states(&config, 1)[1].1, config.epoch), (InSync, Epoch(7)));
     ok(&mut config, synced(6));
@@ -226,9 +436,16 @@ fn the_last_current_copy_stays() {
     create(&mut config, "fs", 2, None);
     down(&mut config, &[(2, 1)]);
     down(&mut config, &[(1, 1)]);
-    assert_eq!(states(&config, 1), [(1, InSync), (2, Stale { since: Epoch(2) })]);
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (2, Stale { since: Epoch(2) })]
+    );
     up(&mut config, 2, 2);
-    assert_eq!(states(&config, 1), [(1, InSync), (2, Syncing { since: Epoch(2) })], "it waits for n1");
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (2, Syncing { since: Epoch(2) })],
+        "it waits for n1"
+    );
 }
 
 #[test]
@@ -239,12 +456,20 @@ fn copies_stopped_together_stay_in_sync() {
     assert_eq!(states(&config, 1), [(1, InSync), (2, InSync)]);
     up(&mut config, 1, 2);
     settle(&mut config);
-    assert_eq!(states(&config, 1), [(1, InSync), (2, InSync)], "writes wait for n2");
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (2, InSync)],
+        "writes wait for n2"
+    );
     let epoch = config.epoch;
     down(&mut config, &[(2, 1)]);
     assert_eq!(config.epoch, epoch.next());
-    // Not an epoch in which n2 was down, because n1 may have settled unfinished writes of epoch 2 alone.
-    assert_eq!(states(&config, 1), [(1, InSync), (2, Stale { since: Epoch(2) })]);
+    // Not an epoch in which n2 was down, because n1 may have settled unfinished writes of epoch 2
+    // alone.
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (2, Stale { since: Epoch(2) })]
+    );
 }
 
 #[test]
@@ -275,11 +500,22 @@ fn a_faulted_disk_leaves_and_stays_out() {
     create(&mut config, "fs", 2, None);
     ok(&mut config, Command::DiskFault { disk: DiskId(3) });
     assert_eq!(config.epoch, Epoch(4));
-    let stale = config.mirrors.values().flat_map(|m| &m.members).filter(|m| matches!(m.state, Stale { .. })).count();
+    let stale = config
+        .mirrors
+        .values()
+        .flat_map(|m| &m.members)
+        .filter(|m| matches!(m.state, Stale { .. }))
+        .count();
     assert!(stale > 0);
     down(&mut config, &[(3, 1)]);
     up(&mut config, 3, 2);
-    assert!(config.mirrors.values().flat_map(|m| &m.members).all(|m| !matches!(m.state, Syncing { .. })));
+    assert!(
+        config
+            .mirrors
+            .values()
+            .flat_map(|m| &m.members)
+            .all(|m| !matches!(m.state, Syncing { .. }))
+    );
 }
 
 #[test]
@@ -288,7 +524,9 @@ fn a_missing_disk_returns_with_its_data() {
     create(&mut config, "fs", 2, None);
     let (first, second) = (DiskId(1), DiskId(2));
     ok(&mut config, Command::DiskMissing { disk: second });
-    let Stale { since } = states(&config, 1)[1].1 else { panic!("{:?}", states(&config, 1)) };
+    let Stale { since } = states(&config, 1)[1].1 else {
+        panic!("{:?}", states(&config, 1))
+    };
     // This disk has the last in-sync copy.
     ok(&mut config, Command::DiskMissing { disk: first });
     assert_eq!(states(&config, 1), [(1, InSync), (2, Stale { since })]);
@@ -296,14 +534,33 @@ fn a_missing_disk_returns_with_its_data() {
     ok(&mut config, Command::DiskFound { disk: second });
     ok(&mut config, Command::DiskFound { disk: first });
     assert_eq!(states(&config, 1), [(1, InSync), (2, Syncing { since })]);
-    ok(&mut config, Command::MembersSynced { copies: vec![(MirrorId(1), second)], epoch: late });
-    assert_eq!(states(&config, 1)[1].1, Syncing { since }, "reported before it was found");
+    ok(
+        &mut config,
+        Command::MembersSynced {
+            copies: vec![(MirrorId(1), second)],
+            epoch: late,
+        },
+    );
+    assert_eq!(
+        states(&config, 1)[1].1,
+        Syncing { since },
+        "reported before it was found"
+    );
     // While the last in-sync copy is missing, the other one turns out to be up to date.
     ok(&mut config, Command::DiskMissing { disk: first });
     assert_eq!(states(&config, 1)[0], (1, InSync));
     let epoch = config.epoch;
-    ok(&mut config, Command::MembersSynced { copies: vec![(MirrorId(1), second)], epoch });
-    assert_eq!(states(&config, 1), [(1, Stale { since: Epoch(0) }), (2, InSync)]);
+    ok(
+        &mut config,
+        Command::MembersSynced {
+            copies: vec![(MirrorId(1), second)],
+            epoch,
+        },
+    );
+    assert_eq!(
+        states(&config, 1),
+        [(1, Stale { since: Epoch(0) }), (2, InSync)]
+    );
     ok(&mut config, Command::DiskFound { disk: first });
     assert_eq!(states(&config, 1)[0], (1, Syncing { since: Epoch(0) }));
     // A failed disk is not found again, even if it was missing before.
@@ -324,10 +581,16 @@ fn a_failed_disk_is_restored_in_full() {
     ok(&mut config, Command::DiskFault { disk: first });
     ok(&mut config, Command::DiskRestored { disk: first });
     ok(&mut config, Command::DiskRestored { disk: second });
-    assert_eq!(states(&config, 1), [(1, InSync), (2, Syncing { since: Epoch(0) })]);
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (2, Syncing { since: Epoch(0) })]
+    );
     // The disk was replaced, so its old contents must not come back as those of a new mirror.
-    let Applied::Disk(new) = config.apply(&Command::DiskAdd { node: NodeId(2), uuid: [9; 16], blocks: u64::from(9 * REGION) })
-    else {
+    let Applied::Disk(new) = config.apply(&Command::DiskAdd {
+        node: NodeId(2),
+        uuid: [9; 16],
+        blocks: u64::from(9 * REGION),
+    }) else {
         panic!()
     };
     ok(&mut config, Command::DiskFault { disk: second });
@@ -340,17 +603,35 @@ fn a_new_disk_replaces_a_failed_one() {
     let mut config = cluster(3, 8);
     create(&mut config, "fs", 2, None);
     let add = |config: &mut Config, node: u32, uuid: u8, regions: u32| {
-        let command = Command::DiskAdd { node: NodeId(node), uuid: [uuid; 16], blocks: u64::from(regions * REGION + 17) };
-        let Applied::Disk(id) = config.apply(&command) else { panic!("{command:?}") };
+        let command = Command::DiskAdd {
+            node: NodeId(node),
+            uuid: [uuid; 16],
+            blocks: u64::from(regions * REGION + 17),
+        };
+        let Applied::Disk(id) = config.apply(&command) else {
+            panic!("{command:?}")
+        };
         id
     };
     let old = DiskId(3);
     let copies = |config: &Config, disk| -> Vec<(MirrorId, u64, MemberState)> {
-        let all = config.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(|m| (*id, m)));
-        all.filter(|(_, m)| m.disk == disk).map(|(id, m)| (id, m.base, m.state)).collect()
+        let all = config
+            .mirrors
+            .iter()
+            .flat_map(|(id, m)| m.members.iter().map(|m| (*id, m)));
+        all.filter(|(_, m)| m.disk == disk)
+            .map(|(id, m)| (id, m.base, m.state))
+            .collect()
     };
-    let replace = |new| Command::DiskReplace { old: DiskId(3), new };
-    let (small, right, elsewhere) = (add(&mut config, 3, 91, 1), add(&mut config, 3, 92, 8), add(&mut config, 1, 93, 8));
+    let replace = |new| Command::DiskReplace {
+        old: DiskId(3),
+        new,
+    };
+    let (small, right, elsewhere) = (
+        add(&mut config, 3, 91, 1),
+        add(&mut config, 3, 92, 8),
+        add(&mut config, 1, 93, 8),
+    );
     refused(&mut config, replace(right));
     ok(&mut config, Command::DiskFault { disk: old });
     for wrong in [small, elsewhere, DiskId(1), DiskId(99), old] {
@@ -361,20 +642,45 @@ fn a_new_disk_replaces_a_failed_one() {
     ok(&mut config, replace(right));
     assert_eq!(config.epoch, epoch.next());
     let after = copies(&config, right);
-    let moved: Vec<_> = before.iter().map(|(id, base, _)| (*id, *base, Syncing { since: Epoch(0) })).collect();
+    let moved: Vec<_> = before
+        .iter()
+        .map(|(id, base, _)| (*id, *base, Syncing { since: Epoch(0) }))
+        .collect();
     assert_eq!((after, copies(&config, old)), (moved.clone(), Vec::new()));
     ok(&mut config, replace(right));
     assert_eq!(config.epoch, epoch.next(), "done already");
     let synced = moved.iter().map(|(id, ..)| (*id, right)).collect();
-    ok(&mut config, Command::MembersSynced { copies: synced, epoch: epoch.next() });
-    assert!(copies(&config, right).iter().all(|(.., state)| *state == InSync));
-    assert!(config.disks[&old].is_out(), "the replaced disk stays out of service");
+    ok(
+        &mut config,
+        Command::MembersSynced {
+            copies: synced,
+            epoch: epoch.next(),
+        },
+    );
+    assert!(
+        copies(&config, right)
+            .iter()
+            .all(|(.., state)| *state == InSync)
+    );
+    assert!(
+        config.disks[&old].is_out(),
+        "the replaced disk stays out of service"
+    );
     let missing = DiskId(2);
     let spare = add(&mut config, 2, 94, 8);
     ok(&mut config, Command::DiskMissing { disk: missing });
-    ok(&mut config, Command::DiskReplace { old: missing, new: spare });
+    ok(
+        &mut config,
+        Command::DiskReplace {
+            old: missing,
+            new: spare,
+        },
+    );
     ok(&mut config, Command::DiskFound { disk: missing });
-    assert!(config.disks[&missing].is_out(), "the disk's contents are obsolete");
+    assert!(
+        config.disks[&missing].is_out(),
+        "the disk's contents are obsolete"
+    );
 }
 
 #[test]
@@ -384,9 +690,19 @@ fn empty_disks_never_replace_current_copies() {
     down(&mut config, &[(2, 1)]);
     ok(&mut config, Command::DiskFault { disk: DiskId(1) });
     assert_eq!(states(&config, 1)[0], (1, InSync));
-    let added = config.apply(&Command::DiskAdd { node: NodeId(1), uuid: [9; 16], blocks: u64::from(9 * REGION) });
+    let added = config.apply(&Command::DiskAdd {
+        node: NodeId(1),
+        uuid: [9; 16],
+        blocks: u64::from(9 * REGION),
+    });
     assert_eq!(added, Applied::Disk(DiskId(3)));
-    let why = refused(&mut config, Command::DiskReplace { old: DiskId(1), new: DiskId(3) });
+    let why = refused(
+        &mut config,
+        Command::DiskReplace {
+            old: DiskId(1),
+            new: DiskId(3),
+        },
+    );
     assert!(why.contains("only current copy"), "{why}");
 }
 
@@ -394,9 +710,18 @@ fn empty_disks_never_replace_current_copies() {
 fn tokens_are_bounded() {
     let mut config = cluster(1, 0);
     for i in 0..100u8 {
-        ok(&mut config, Command::TokenAdd { hash: [i; 32], expires_unix: u64::from(i) });
+        ok(
+            &mut config,
+            Command::TokenAdd {
+                hash: [i; 32],
+                expires_unix: u64::from(i),
+            },
+        );
     }
-    assert_eq!((config.tokens.len(), config.tokens.contains_key(&[99; 32])), (TOKENS_MAX, true));
+    assert_eq!(
+        (config.tokens.len(), config.tokens.contains_key(&[99; 32])),
+        (TOKENS_MAX, true)
+    );
     ok(&mut config, Command::TokenRemove { hash: [99; 32] });
     assert!(!config.tokens.contains_key(&[99; 32]));
 }
@@ -404,10 +729,34 @@ fn tokens_are_bounded() {
 #[test]
 fn the_last_voter_keeps_its_vote() {
     let mut config = cluster(2, 0);
-    ok(&mut config, Command::SetVoter { node: NodeId(1), voter: true });
-    refused(&mut config, Command::SetVoter { node: NodeId(1), voter: false });
-    ok(&mut config, Command::SetVoter { node: NodeId(2), voter: true });
-    ok(&mut config, Command::SetVoter { node: NodeId(1), voter: false });
+    ok(
+        &mut config,
+        Command::SetVoter {
+            node: NodeId(1),
+            voter: true,
+        },
+    );
+    refused(
+        &mut config,
+        Command::SetVoter {
+            node: NodeId(1),
+            voter: false,
+        },
+    );
+    ok(
+        &mut config,
+        Command::SetVoter {
+            node: NodeId(2),
+            voter: true,
+        },
+    );
+    ok(
+        &mut config,
+        Command::SetVoter {
+            node: NodeId(1),
+            voter: false,
+        },
+    );
 }
 
 /// A random command, mostly sensible.
@@ -418,52 +767,124 @@ fn random(rng: &mut Prng, config: &Config) -> Command {
     let disk = DiskId(rng.below(9) as u32);
     let epoch = Epoch(config.epoch.0.saturating_sub(rng.below(3)));
     match rng.below(20) {
-        0 => Command::NodeJoin { name: format!("n{}", rng.below(6)), addr: format!("h{}:1", rng.below(6)) },
-        1..=4 => {
-            let addr = config.nodes.get(&node).map_or_else(|| "h1:1".to_owned(), |n| n.addr.clone());
-            Command::NodeUp { node, incarnation: Incarnation(known + rng.below(2)), addr }
-        }
-        5..=6 => Command::NodesDown { nodes: vec![(node, life)] },
-        7 => Command::NodesDown {
-            nodes: config.nodes.iter().filter(|_| rng.one_in(2)).map(|(n, i)| (*n, i.incarnation)).collect(),
+        0 => Command::NodeJoin {
+            name: format!("n{}", rng.below(6)),
+            addr: format!("h{}:1", rng.below(6)),
         },
-        8 if rng.one_in(3) => Command::SetVoter { node, voter: rng.one_in(2) },
-        9 => Command::DiskAdd { node, uuid: [rng.below(9) as u8; 16], blocks: u64::from(rng.below(40) as u32 * REGION) },
+        1..=4 => {
+            let addr = config
+                .nodes
+                .get(&node)
+                .map_or_else(|| "h1:1".to_owned(), |n| n.addr.clone());
+            Command::NodeUp {
+                node,
+                incarnation: Incarnation(known + rng.below(2)),
+                addr,
+            }
+        }
+        5..=6 => Command::NodesDown {
+            nodes: vec![(node, life)],
+        },
+        7 => Command::NodesDown {
+            nodes: config
+                .nodes
+                .iter()
+                .filter(|_| rng.one_in(2))
+                .map(|(n, i)| (*n, i.incarnation))
+                .collect(),
+        },
+        8 if rng.one_in(3) => Command::SetVoter {
+            node,
+            voter: rng.one_in(2),
+        },
+        9 => Command::DiskAdd {
+            node,
+            uuid: [rng.below(9) as u8; 16],
+            blocks: u64::from(rng.below(40) as u32 * REGION),
+        },
         10 if rng.one_in(30) => Command::DiskFault { disk },
         10 if rng.one_in(5) => Command::DiskMissing { disk },
         10 if rng.one_in(4) => Command::DiskRestored { disk },
         10 if rng.one_in(2) => Command::DiskFound { disk },
-        10 if rng.one_in(2) => Command::DiskBehind { disk, epoch: Epoch(rng.below(config.epoch.0.max(1))) },
-        10 if rng.one_in(3) => Command::DiskReplace { old: disk, new: DiskId(rng.below(9) as u32) },
+        10 if rng.one_in(2) => Command::DiskBehind {
+            disk,
+            epoch: Epoch(rng.below(config.epoch.0.max(1))),
+        },
+        10 if rng.one_in(3) => Command::DiskReplace {
+            old: disk,
+            new: DiskId(rng.below(9) as u32),
+        },
         11 if rng.one_in(2) => {
             let blocks = rng.one_in(2).then(|| rng.below(20) * u64::from(REGION));
-            Command::FsCreate { name: format!("f{}", rng.below(4)), uuid: [1; 16], copies: rng.below(4) as u8, blocks }
+            Command::FsCreate {
+                name: format!("f{}", rng.below(4)),
+                uuid: [1; 16],
+                copies: rng.below(4) as u8,
+                blocks,
+            }
         }
-        11 if rng.one_in(3) => Command::FsFormatted { fs: FsId(rng.below(6) as u32) },
+        11 if rng.one_in(3) => Command::FsFormatted {
+            fs: FsId(rng.below(6) as u32),
+        },
         11 => {
             let fs = FsId(rng.below(6) as u32);
-            let mirrors = config.filesystems.get(&fs).map_or(0, |info| info.mirrors.len() as u32);
-            Command::FsGrow { fs, mirrors, blocks: Some(rng.below(6) * u64::from(REGION)) }
+            let mirrors = config
+                .filesystems
+                .get(&fs)
+                .map_or(0, |info| info.mirrors.len() as u32);
+            Command::FsGrow {
+                fs,
+                mirrors,
+                blocks: Some(rng.below(6) * u64::from(REGION)),
+            }
         }
         12 | 13 => Command::Recovered { epoch },
-        14 if rng.one_in(3) => Command::NodeRemove { node, accept_loss: rng.one_in(2) },
-        14 if rng.one_in(3) => Command::NodeLeave { node, leave: rng.one_in(2) },
-        14 => Command::DiskLeave { disk, leave: rng.one_in(2) },
+        14 if rng.one_in(3) => Command::NodeRemove {
+            node,
+            accept_loss: rng.one_in(2),
+        },
+        14 if rng.one_in(3) => Command::NodeLeave {
+            node,
+            leave: rng.one_in(2),
+        },
+        14 => Command::DiskLeave {
+            disk,
+            leave: rng.one_in(2),
+        },
         15 if rng.one_in(3) => Command::DiskAdopt { disk, node },
         15 => Command::HealNeediestFirst,
-        16 if rng.one_in(10) => Command::FsDelete { fs: FsId(rng.below(6) as u32) },
+        16 if rng.one_in(10) => Command::FsDelete {
+            fs: FsId(rng.below(6) as u32),
+        },
         16 => {
-            let areas: Vec<(DiskId, Waste)> =
-                config.disks.iter().flat_map(|(id, d)| d.waste.iter().map(|area| (*id, *area))).collect();
-            let area = areas.get(rng.below(areas.len().max(1) as u64) as usize).copied();
-            area.map_or(Command::Heal, |(disk, area)| Command::AreaCleared { disk, area })
+            let areas: Vec<(DiskId, Waste)> = config
+                .disks
+                .iter()
+                .flat_map(|(id, d)| d.waste.iter().map(|area| (*id, *area)))
+                .collect();
+            let area = areas
+                .get(rng.below(areas.len().max(1) as u64) as usize)
+                .copied();
+            area.map_or(Command::Heal, |(disk, area)| Command::AreaCleared {
+                disk,
+                area,
+            })
         }
         _ => {
-            let all: Vec<(MirrorId, DiskId)> =
-                config.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(|m| (*id, m.disk))).collect();
-            let copies =
-                (0..=rng.below(3)).map(|_| all.get(rng.below(all.len() as u64) as usize).copied().unwrap_or((MirrorId(1), disk)));
-            Command::MembersSynced { copies: copies.collect(), epoch }
+            let all: Vec<(MirrorId, DiskId)> = config
+                .mirrors
+                .iter()
+                .flat_map(|(id, m)| m.members.iter().map(|m| (*id, m.disk)))
+                .collect();
+            let copies = (0..=rng.below(3)).map(|_| {
+                all.get(rng.below(all.len() as u64) as usize)
+                    .copied()
+                    .unwrap_or((MirrorId(1), disk))
+            });
+            Command::MembersSynced {
+                copies: copies.collect(),
+                epoch,
+            }
         }
     }
 }
@@ -476,15 +897,27 @@ fn invariants_hold_under_random_commands() {
     for seed in 0..150 {
         let mut rng = Prng::new(seed);
         let mut config = cluster(rng.below(5) as u32, 12);
-        config.apply(&Command::FsCreate { name: "f9".into(), uuid: [2; 16], copies: 2, blocks: Some(1 << 17) });
+        config.apply(&Command::FsCreate {
+            name: "f9".into(),
+            uuid: [2; 16],
+            copies: 2,
+            blocks: Some(1 << 17),
+        });
         for _ in 0..300 {
             let command = random(&mut rng, &config);
             let before = config.clone();
             let applied = config.apply(&command);
             config.check_invariants();
-            let sets =
-                |c: &Config| -> Vec<MemberState> { c.mirrors.values().flat_map(|m| &m.members).map(|m| m.state).collect() };
-            let lives = |c: &Config| -> Vec<(bool, Incarnation)> { c.nodes.values().map(|n| (n.up, n.incarnation)).collect() };
+            let sets = |c: &Config| -> Vec<MemberState> {
+                c.mirrors
+                    .values()
+                    .flat_map(|m| &m.members)
+                    .map(|m| m.state)
+                    .collect()
+            };
+            let lives = |c: &Config| -> Vec<(bool, Incarnation)> {
+                c.nodes.values().map(|n| (n.up, n.incarnation)).collect()
+            };
             let steps = config.epoch.0 - before.epoch.0;
             assert!(steps <= 1);
             let joined = matches!(command, Command::NodeJoin { .. } | Command::FsCreate { .. });
@@ -504,18 +937,39 @@ fn invariants_hold_under_random_commands() {
             synced += usize::from(matches!(command, Command::MembersSynced { .. }) && steps == 1);
         }
     }
-    assert!(created > 100 && synced > 100 && moved > 50, "too little coverage: {created} {synced} {moved}");
+    assert!(
+        created > 100 && synced > 100 && moved > 50,
+        "too little coverage: {created} {synced} {moved}"
+    );
 }
 
 /// The logs of existing clusters contain these numbers.
 #[test]
 fn commands_keep_their_numbers() {
     let number = |command: Command| postcard::to_allocvec(&command).unwrap()[0];
-    assert_eq!(number(Command::Init { cluster: [0; 16], name: String::new() }), 0);
+    assert_eq!(
+        number(Command::Init {
+            cluster: [0; 16],
+            name: String::new()
+        }),
+        0
+    );
     assert_eq!(number(Command::Recovered { epoch: Epoch(0) }), 4);
-    assert_eq!(number(Command::MembersSynced { copies: Vec::new(), epoch: Epoch(0) }), 12);
+    assert_eq!(
+        number(Command::MembersSynced {
+            copies: Vec::new(),
+            epoch: Epoch(0)
+        }),
+        12
+    );
     assert_eq!(number(Command::DiskFound { disk: DiskId(0) }), 15);
-    assert_eq!(number(Command::DiskBehind { disk: DiskId(0), epoch: Epoch(0) }), 16);
+    assert_eq!(
+        number(Command::DiskBehind {
+            disk: DiskId(0),
+            epoch: Epoch(0)
+        }),
+        16
+    );
 }
 
 #[test]
@@ -524,16 +978,49 @@ fn disks_that_are_behind_must_resync() {
     create(&mut config, "f", 2, None);
     let epoch = config.epoch;
     let disk = *config.disks.keys().next().unwrap();
-    ok(&mut config, Command::DiskBehind { disk, epoch: Epoch(2) });
+    ok(
+        &mut config,
+        Command::DiskBehind {
+            disk,
+            epoch: Epoch(2),
+        },
+    );
     assert_eq!(config.epoch, epoch.next());
-    let copies: Vec<_> = config.mirrors.values().flat_map(|m| &m.members).filter(|m| m.disk == disk).map(|m| m.state).collect();
-    assert!(!copies.is_empty() && copies.iter().all(|s| *s == MemberState::Syncing { since: Epoch(2) }));
+    let copies: Vec<_> = config
+        .mirrors
+        .values()
+        .flat_map(|m| &m.members)
+        .filter(|m| m.disk == disk)
+        .map(|m| m.state)
+        .collect();
+    assert!(
+        !copies.is_empty()
+            && copies
+                .iter()
+                .all(|s| *s == MemberState::Syncing { since: Epoch(2) })
+    );
     config.check_invariants();
-    // The same epoch again changes nothing, but an older one does. The last in-sync copy stays in sync.
-    refused(&mut config, Command::DiskBehind { disk, epoch: Epoch(2) });
-    ok(&mut config, Command::DiskBehind { disk, epoch: Epoch(1) });
+    // The same epoch again changes nothing, but an older one does. The last in-sync copy stays in
+    // sync.
+    refused(
+        &mut config,
+        Command::DiskBehind {
+            disk,
+            epoch: Epoch(2),
+        },
+    );
+    ok(
+        &mut config,
+        Command::DiskBehind {
+            disk,
+            epoch: Epoch(1),
+        },
+    );
     for other in config.disks.keys().copied().collect::<Vec<_>>() {
-        config.apply(&Command::DiskBehind { disk: other, epoch: Epoch(1) });
+        config.apply(&Command::DiskBehind {
+            disk: other,
+            epoch: Epoch(1),
+        });
         config.check_invariants();
     }
 }
@@ -545,11 +1032,24 @@ fn newly_started_nodes_supersede_no_copies() {
     create(&mut config, "f", 2, None);
     up(&mut config, 1, 2);
     down(&mut config, &[(2, 1)]);
-    let kept = config.mirrors.values().filter(|m| m.members.iter().all(|c| c.disk != DiskId(3))).flat_map(|m| &m.members);
-    assert!(kept.clone().count() > 0 && kept.into_iter().all(|c| c.state == InSync), "the mirror of nodes 1 and 2");
+    let kept = config
+        .mirrors
+        .values()
+        .filter(|m| m.members.iter().all(|c| c.disk != DiskId(3)))
+        .flat_map(|m| &m.members);
+    assert!(
+        kept.clone().count() > 0 && kept.into_iter().all(|c| c.state == InSync),
+        "the mirror of nodes 1 and 2"
+    );
     settle(&mut config);
     down(&mut config, &[(2, 1)]);
-    assert!(config.mirrors.values().flat_map(|m| &m.members).all(|m| m.disk != DiskId(2) || m.state != InSync));
+    assert!(
+        config
+            .mirrors
+            .values()
+            .flat_map(|m| &m.members)
+            .all(|m| m.disk != DiskId(2) || m.state != InSync)
+    );
 }
 
 #[test]
@@ -557,13 +1057,36 @@ fn disks_above_16_tib_are_filled() {
     for tib in [20, 500] {
         let (mut config, blocks) = (cluster(2, 0), tib << 28);
         for n in 1..=2 {
-            config.apply(&Command::DiskAdd { node: NodeId(n), uuid: [n as u8; 16], blocks });
+            config.apply(&Command::DiskAdd {
+                node: NodeId(n),
+                uuid: [n as u8; 16],
+                blocks,
+            });
         }
         let mut cleared = config.clone();
         ok(&mut cleared, Command::ClearFreeSpace { disk: DiskId(1) });
-        assert_eq!(cleared.disks[&DiskId(1)].waste.iter().map(|area| u64::from(area.blocks)).sum::<u64>(), blocks);
-        config.apply(&Command::FsCreate { name: "large".into(), uuid: [1; 16], copies: 2, blocks: None });
+        assert_eq!(
+            cleared.disks[&DiskId(1)]
+                .waste
+                .iter()
+                .map(|area| u64::from(area.blocks))
+                .sum::<u64>(),
+            blocks
+        );
+        config.apply(&Command::FsCreate {
+            name: "large".into(),
+            uuid: [1; 16],
+            copies: 2,
+            blocks: None,
+        });
         config.check_invariants();
-        assert!(config.mirrors.values().map(|mirror| u64::from(mirror.blocks)).sum::<u64>() > blocks / 100 * 99);
+        assert!(
+            config
+                .mirrors
+                .values()
+                .map(|mirror| u64::from(mirror.blocks))
+                .sum::<u64>()
+                > blocks / 100 * 99
+        );
     }
 }

@@ -1,9 +1,11 @@
-//! Evens out the free space of the nodes, and then that of each node's disks. Otherwise the space of a new node would find no
-//! partner for second copies, and a new disk would get no share of the work.
+//! Evens out the free space of the nodes, and then that of each node's disks. Otherwise the space
+//! of a new node would find no partner for second copies, and a new disk would get no share of the
+//! work.
 //!
 //! Invariants:
 //! - One copy moves at a time, and only while all copies in the cluster are current.
-//! - Each move narrows the gap between two nodes, or keeps all these gaps and evens out two disks. So the balancing ends.
+//! - Each move narrows the gap between two nodes, or keeps all these gaps and evens out two disks.
+//!   So the balancing ends.
 
 use super::draft::{Draft, Place, regions_of};
 use super::space::FULL;
@@ -11,7 +13,8 @@ use crate::VecMap;
 use crate::ids::{DiskId, FsId, MirrorId, NodeId};
 use std::cmp::Reverse;
 
-/// A gap between nodes below this part of an average disk is worth a move only if that makes space usable.
+/// A gap between nodes below this part of an average disk is worth a move only if that makes space
+/// usable.
 const NODE_GAP_PARTS: u64 = 8;
 /// A gap between two disks below this share is not worth a move.
 const DISK_GAP: u64 = FULL / 16;
@@ -25,17 +28,33 @@ impl Draft {
         if config.pool.is_stopped || config.is_zeroing() || !config.is_at_rest() {
             return;
         }
-        let pooled = config.mirrors.iter().filter(|(_, mirror)| config.limit_of(mirror.fs).is_some() && self.is_settled(mirror));
-        let copies = pooled.flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy.disk, regions_of(mirror))));
-        let copies: Vec<Movable> = copies.filter(|(_, disk, _)| self.space.0.contains_key(disk)).collect();
-        if let Some(((mirror, from, _), place)) = self.between_nodes(copies.clone()).or_else(|| self.within_node(&copies)) {
+        let pooled = config
+            .mirrors
+            .iter()
+            .filter(|(_, mirror)| config.limit_of(mirror.fs).is_some() && self.is_settled(mirror));
+        let copies = pooled.flat_map(|(id, mirror)| {
+            mirror
+                .members
+                .iter()
+                .map(move |copy| (*id, copy.disk, regions_of(mirror)))
+        });
+        let copies: Vec<Movable> = copies
+            .filter(|(_, disk, _)| self.space.0.contains_key(disk))
+            .collect();
+        if let Some(((mirror, from, _), place)) = self
+            .between_nodes(copies.clone())
+            .or_else(|| self.within_node(&copies))
+        {
             self.add_copy(mirror, place, Some(from));
         }
     }
 
     /// The largest copy on the fullest node that is worth a move.
     fn between_nodes(&self, mut copies: Vec<Movable>) -> Option<(Movable, Place)> {
-        let (free_space, gap) = (self.space.by_node(), self.config.average_disk().1 / NODE_GAP_PARTS);
+        let (free_space, gap) = (
+            self.space.by_node(),
+            self.config.average_disk().1 / NODE_GAP_PARTS,
+        );
         let (node_of, most) = (|disk| self.space.0[&disk].node, free_space.values().max()?);
         copies.retain(|(_, disk, size)| free_space[&node_of(*disk)] + size < *most);
         copies.sort_by_key(|(_, disk, size)| (free_space[&node_of(*disk)], Reverse(*size)));
@@ -44,37 +63,60 @@ impl Draft {
             let (fs, from) = (self.config.mirrors[&id].fs, node_of(disk));
             let pays = |to: &NodeId| {
                 *verdicts.entry((fs, from, *to, size)).or_insert_with(|| {
-                    let (narrows, gain) = (free_space[to].saturating_sub(free_space[&from]), self.gain(fs, from, *to, size));
+                    let (narrows, gain) = (
+                        free_space[to].saturating_sub(free_space[&from]),
+                        self.gain(fs, from, *to, size),
+                    );
                     narrows > size && (gain > 0 || gain == 0 && narrows >= 2 * size + gap)
                 })
             };
             let targets: Vec<NodeId> = free_space.keys().copied().filter(pays).collect();
-            Some((copy, self.place_move(&self.space, id, disk, |to| targets.contains(&node_of(to)))?))
+            Some((
+                copy,
+                self.place_move(&self.space, id, disk, |to| targets.contains(&node_of(to)))?,
+            ))
         })
     }
 
     /// By how many regions a move changes the space that its file system can get.
     fn gain(&self, fs: FsId, from: NodeId, to: NodeId, size: u64) -> i64 {
-        let (mut domain_space, copies) = (self.space.domain_space(&self.config, fs), self.config.filesystems[&fs].copies.into());
+        let (mut domain_space, copies) = (
+            self.space.domain_space(&self.config, fs),
+            self.config.filesystems[&fs].copies.into(),
+        );
         let before = domain_space.deliverable(copies).cast_signed();
         for (node, regions) in [(from, size.cast_signed()), (to, -size.cast_signed())] {
-            domain_space.domains.get(&node).copied().into_iter().for_each(|domain| domain_space.change(domain, true, regions));
+            domain_space
+                .domains
+                .get(&node)
+                .copied()
+                .into_iter()
+                .for_each(|domain| domain_space.change(domain, true, regions));
         }
         domain_space.deliverable(copies).cast_signed() - before
     }
 
-    /// The largest copy that the two most uneven disks of a node allow. The move lowers the sum of used² / size over the disks.
+    /// The largest copy that the two most uneven disks of a node allow. The move lowers the sum of
+    /// used² / size over the disks.
     fn within_node(&self, copies: &[Movable]) -> Option<(Movable, Place)> {
         let mut moves = Vec::new();
         for copy @ (id, disk, size) in copies {
             let from = &self.space.0[disk];
             for (target, to) in self.space.0.iter().filter(|(_, to)| to.node == from.node) {
                 let gap = from.fill().saturating_sub(to.fill());
-                if gap >= DISK_GAP + from.share(*size) + to.share(*size) && self.config.can_take(*target, *id) {
-                    moves.extend(to.fit(*size).map(|start| ((gap, *size), *copy, (*target, start))));
+                if gap >= DISK_GAP + from.share(*size) + to.share(*size)
+                    && self.config.can_take(*target, *id)
+                {
+                    moves.extend(
+                        to.fit(*size)
+                            .map(|start| ((gap, *size), *copy, (*target, start))),
+                    );
                 }
             }
         }
-        moves.into_iter().max_by_key(|(worth, ..)| *worth).map(|(_, copy, place)| (copy, place))
+        moves
+            .into_iter()
+            .max_by_key(|(worth, ..)| *worth)
+            .map(|(_, copy, place)| (copy, place))
     }
 }

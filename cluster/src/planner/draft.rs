@@ -22,11 +22,18 @@ pub(super) fn regions_of(mirror: &MirrorInfo) -> u64 {
 
 impl Draft {
     pub(super) fn of(config: &Config) -> Draft {
-        Draft { config: config.clone(), space: Space::of(config), steps: Vec::new() }
+        Draft {
+            config: config.clone(),
+            space: Space::of(config),
+            steps: Vec::new(),
+        }
     }
 
     pub(super) fn command(self) -> Option<Command> {
-        (!self.steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(self.config.revision(), self.steps)))
+        (!self.steps.is_empty()).then_some(Command::Pool(PoolCommand::Steps(
+            self.config.revision(),
+            self.steps,
+        )))
     }
 
     /// Plans all that safety asks for.
@@ -42,37 +49,86 @@ impl Draft {
         self.steps.push(step);
     }
 
-    pub(super) fn add_copy(&mut self, mirror: MirrorId, (disk, start): Place, from: Option<DiskId>) {
-        self.space.take(disk, start..start + regions_of(&self.config.mirrors[&mirror]));
-        self.push(Step::AddCopy { mirror, disk, base: start * REGION, from });
+    pub(super) fn add_copy(
+        &mut self,
+        mirror: MirrorId,
+        (disk, start): Place,
+        from: Option<DiskId>,
+    ) {
+        self.space.take(
+            disk,
+            start..start + regions_of(&self.config.mirrors[&mirror]),
+        );
+        self.push(Step::AddCopy {
+            mirror,
+            disk,
+            base: start * REGION,
+            from,
+        });
     }
 
     pub(super) fn nodes_of(&self, disks: &[DiskId]) -> VecSet<NodeId> {
-        disks.iter().filter_map(|disk| self.config.node_of(*disk)).collect()
+        disks
+            .iter()
+            .filter_map(|disk| self.config.node_of(*disk))
+            .collect()
     }
 
     /// The failure domains of some copies of a mirror.
     pub(super) fn domains_of(&self, mirror: &MirrorInfo, disks: &[DiskId]) -> VecSet<NodeId> {
-        self.nodes_of(disks).into_iter().filter_map(|node| self.config.domain_of(mirror.fs, node)).collect()
+        self.nodes_of(disks)
+            .into_iter()
+            .filter_map(|node| self.config.domain_of(mirror.fs, node))
+            .collect()
     }
 
-    /// Chooses the place of a copy that joins those on `others`. It must be on another node. Another domain is best, then the node
-    /// with the most space, and then its emptiest disk.
-    pub(super) fn place(&self, space: &Space, id: MirrorId, others: &[DiskId], allows: impl Fn(DiskId) -> bool) -> Option<Place> {
+    /// Chooses the place of a copy that joins those on `others`. It must be on another node.
+    /// Another domain is best, then the node with the most space, and then its emptiest disk.
+    pub(super) fn place(
+        &self,
+        space: &Space,
+        id: MirrorId,
+        others: &[DiskId],
+        allows: impl Fn(DiskId) -> bool,
+    ) -> Option<Place> {
         let mirror = &self.config.mirrors[&id];
-        let (nodes, domains, free_space) = (self.nodes_of(others), self.domains_of(mirror, others), space.by_node());
+        let (nodes, domains, free_space) = (
+            self.nodes_of(others),
+            self.domains_of(mirror, others),
+            space.by_node(),
+        );
         let size = regions_of(mirror);
-        let roomy = space.0.iter().filter(|(_, pool_disk)| pool_disk.free >= size && !nodes.contains(&pool_disk.node));
-        let mut disks: Vec<_> = roomy.filter(|(disk, _)| allows(**disk) && self.config.can_take(**disk, id)).collect();
+        let roomy = space
+            .0
+            .iter()
+            .filter(|(_, pool_disk)| pool_disk.free >= size && !nodes.contains(&pool_disk.node));
+        let mut disks: Vec<_> = roomy
+            .filter(|(disk, _)| allows(**disk) && self.config.can_take(**disk, id))
+            .collect();
         disks.sort_by_cached_key(|(_, pool_disk)| {
-            let is_apart = self.config.domain_of(mirror.fs, pool_disk.node).is_some_and(|domain| !domains.contains(&domain));
-            (Reverse((is_apart, free_space[&pool_disk.node])), pool_disk.fill())
+            let is_apart = self
+                .config
+                .domain_of(mirror.fs, pool_disk.node)
+                .is_some_and(|domain| !domains.contains(&domain));
+            (
+                Reverse((is_apart, free_space[&pool_disk.node])),
+                pool_disk.fill(),
+            )
         });
-        disks.into_iter().find_map(|(disk, pool_disk)| Some((*disk, pool_disk.fit(size)?)))
+        disks
+            .into_iter()
+            .find_map(|(disk, pool_disk)| Some((*disk, pool_disk.fit(size)?)))
     }
 
-    /// Like `place`, for a copy that replaces the one on `from`. The mirror must keep its number of domains.
-    pub(super) fn place_move(&self, space: &Space, id: MirrorId, from: DiskId, allows: impl Fn(DiskId) -> bool) -> Option<Place> {
+    /// Like `place`, for a copy that replaces the one on `from`. The mirror must keep its number of
+    /// domains.
+    pub(super) fn place_move(
+        &self,
+        space: &Space,
+        id: MirrorId,
+        from: DiskId,
+        allows: impl Fn(DiskId) -> bool,
+    ) -> Option<Place> {
         let mirror = &self.config.mirrors[&id];
         let all: Vec<DiskId> = mirror.members.iter().map(|copy| copy.disk).collect();
         let others: Vec<DiskId> = all.iter().copied().filter(|disk| *disk != from).collect();

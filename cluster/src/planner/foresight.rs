@@ -1,4 +1,5 @@
-//! Runs the planner ahead on a copy of the configuration. Commands and reports use that to say what will happen.
+//! Runs the planner ahead on a copy of the configuration. Commands and reports use that to say what
+//! will happen.
 
 use super::{next_change, next_repair};
 use crate::VecSet;
@@ -11,20 +12,40 @@ const ROUNDS_PER_MIRROR: usize = 32;
 
 /// Finishes all resyncs that have a source, and all zeroing.
 pub(super) fn finish_work(config: &mut Config) {
-    let sourced = config.mirrors.iter().filter(|(_, mirror)| mirror.members.iter().any(|copy| config.is_current(copy)));
-    let copies = sourced.flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
-    let copies = copies.filter(|(_, copy)| matches!(copy.state, MemberState::Syncing { .. })).map(|(id, copy)| (id, copy.disk));
-    config.apply(&Command::MembersSynced { copies: copies.collect(), epoch: config.epoch });
+    let sourced = config
+        .mirrors
+        .iter()
+        .filter(|(_, mirror)| mirror.members.iter().any(|copy| config.is_current(copy)));
+    let copies =
+        sourced.flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
+    let copies = copies
+        .filter(|(_, copy)| matches!(copy.state, MemberState::Syncing { .. }))
+        .map(|(id, copy)| (id, copy.disk));
+    config.apply(&Command::MembersSynced {
+        copies: copies.collect(),
+        epoch: config.epoch,
+    });
     // The old balancing never ends while a disk that is away has waste.
-    let serving: Vec<DiskId> = config.disks.keys().copied().filter(|disk| config.serves(*disk) || !config.is_planned()).collect();
-    serving.iter().for_each(|disk| _ = config.disks.entry(*disk).and_modify(|disk| disk.waste.clear()));
+    let serving: Vec<DiskId> = config
+        .disks
+        .keys()
+        .copied()
+        .filter(|disk| config.serves(*disk) || !config.is_planned())
+        .collect();
+    serving.iter().for_each(|disk| {
+        _ = config
+            .disks
+            .entry(*disk)
+            .and_modify(|disk| disk.waste.clear())
+    });
 }
 
 fn run_ahead(mut config: Config, next: fn(&Config) -> Option<Command>) -> Config {
     // The old balancing may never end.
     for _ in 0..ROUNDS_PER_MIRROR * (config.mirrors.len() + 1) {
         finish_work(&mut config);
-        if next(&config).is_none_or(|command| matches!(config.apply(&command), Applied::Refused(_))) {
+        if next(&config).is_none_or(|command| matches!(config.apply(&command), Applied::Refused(_)))
+        {
             break;
         }
     }
@@ -43,16 +64,28 @@ pub fn balanced(config: &Config) -> Config {
     run_ahead(config, next_change)
 }
 
-/// The configuration after a node is lost for good, and all repairs have ended. The file systems whose only current
-/// copies it has are gone with it.
+/// The configuration after a node is lost for good, and all repairs have ended. The file systems
+/// whose only current copies it has are gone with it.
 pub(super) fn without(config: &Config, node: NodeId) -> Config {
     let lost = config.only_on(|disk| config.node_of(disk) == Some(node));
-    let lost: VecSet<_> = lost.into_iter().map(|(mirror, _)| config.mirrors[&mirror].fs).collect();
+    let lost: VecSet<_> = lost
+        .into_iter()
+        .map(|(mirror, _)| config.mirrors[&mirror].fs)
+        .collect();
     let mut config = config.clone();
-    lost.into_iter().for_each(|fs| drop(config.apply(&Command::FsDelete { fs })));
-    config.nodes.values_mut().for_each(|node| (node.voter, node.recovered) = (false, node.changed));
-    config.apply(&Command::NodesDown { nodes: vec![(node, Incarnation(u64::MAX))] });
-    config.apply(&Command::NodeRemove { node, accept_loss: false });
+    lost.into_iter()
+        .for_each(|fs| drop(config.apply(&Command::FsDelete { fs })));
+    config
+        .nodes
+        .values_mut()
+        .for_each(|node| (node.voter, node.recovered) = (false, node.changed));
+    config.apply(&Command::NodesDown {
+        nodes: vec![(node, Incarnation(u64::MAX))],
+    });
+    config.apply(&Command::NodeRemove {
+        node,
+        accept_loss: false,
+    });
     run_ahead(config, next_repair)
 }
 
@@ -63,13 +96,19 @@ pub fn unhealable(config: &Config) -> Vec<NodeId> {
         let after = without(&config, *node);
         after.filesystems.len() == config.filesystems.len() && after.lacking().next().is_none()
     };
-    config.nodes.keys().copied().filter(|node| config.has_copies(*node) && !heals(node)).collect()
+    config
+        .nodes
+        .keys()
+        .copied()
+        .filter(|node| config.has_copies(*node) && !heals(node))
+        .collect()
 }
 
 /// The effect of a command on the copies.
 #[derive(Debug)]
 pub struct Preview {
-    /// The configuration after the command. It has all the copies that the planner will add, as empty ones.
+    /// The configuration after the command. It has all the copies that the planner will add, as
+    /// empty ones.
     pub after: Config,
     /// The mirrors whose copies change.
     pub mirrors: VecSet<MirrorId>,
@@ -86,39 +125,77 @@ pub fn preview(before: &Config, command: &Command) -> Result<Preview, String> {
     }
     let end = mended(&after);
     require_space(before, &after, &end, command)?;
-    let (disks, mut mirrors) = (|members: &[Member]| VecSet::from_iter(members.iter().map(|copy| copy.disk)), VecSet::new());
+    let (disks, mut mirrors) = (
+        |members: &[Member]| VecSet::from_iter(members.iter().map(|copy| copy.disk)),
+        VecSet::new(),
+    );
     for (id, mirror) in &mut after.mirrors {
-        let (had, has, last) = (before.mirrors.get(id), disks(&mirror.members), &end.mirrors[id].members);
-        mirrors.extend(had.is_some_and(|had| disks(&had.members) != disks(last)).then_some(*id));
+        let (had, has, last) = (
+            before.mirrors.get(id),
+            disks(&mirror.members),
+            &end.mirrors[id].members,
+        );
+        mirrors.extend(
+            had.is_some_and(|had| disks(&had.members) != disks(last))
+                .then_some(*id),
+        );
         let new = last.iter().filter(|copy| !has.contains(&copy.disk));
-        mirror.members.extend(new.map(|copy| Member { state: MemberState::Syncing { since: Epoch(0) }, ..copy.clone() }));
+        mirror.members.extend(new.map(|copy| Member {
+            state: MemberState::Syncing { since: Epoch(0) },
+            ..copy.clone()
+        }));
     }
     Ok(Preview { after, mirrors })
 }
 
 /// Refuses a wish that the planner cannot meet in the `end`.
-fn require_space(before: &Config, after: &Config, end: &Config, command: &Command) -> Result<(), String> {
+fn require_space(
+    before: &Config,
+    after: &Config,
+    end: &Config,
+    command: &Command,
+) -> Result<(), String> {
     let name = |drainee| match drainee {
-        Drainee::Node(node) => after.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone()),
+        Drainee::Node(node) => after
+            .nodes
+            .get(&node)
+            .map_or_else(|| node.to_string(), |node| node.name.clone()),
         Drainee::Disk(disk) => disk.to_string(),
     };
     let (drainee, what) = match *command {
-        Command::NodeLeave { node, leave: true } => (Drainee::Node(node), format!("{} cannot leave", name(Drainee::Node(node)))),
-        Command::DiskLeave { disk, leave: true } => (Drainee::Disk(disk), format!("{disk} cannot leave")),
-        Command::Pool(PoolCommand::Drain(drainee, true)) => (drainee, format!("cannot drain {}", name(drainee))),
+        Command::NodeLeave { node, leave: true } => (
+            Drainee::Node(node),
+            format!("{} cannot leave", name(Drainee::Node(node))),
+        ),
+        Command::DiskLeave { disk, leave: true } => {
+            (Drainee::Disk(disk), format!("{disk} cannot leave"))
+        }
+        Command::Pool(PoolCommand::Drain(drainee, true)) => {
+            (drainee, format!("cannot drain {}", name(drainee)))
+        }
         Command::Pool(PoolCommand::SetCopies(fs, copies)) => {
             let lacks = |id: MirrorId| end.mirrors[&id].fs == fs;
-            let is_fewer = after.mirrors.values().any(|mirror| mirror.fs == fs && mirror.members.len() > copies.into());
+            let is_fewer = after
+                .mirrors
+                .values()
+                .any(|mirror| mirror.fs == fs && mirror.members.len() > copies.into());
             return match end.lacking().any(lacks) && !is_fewer {
-                true => Err(format!("{copies} copies need room on {copies} running nodes; add a node or disks")),
+                true => Err(format!(
+                    "{copies} copies need room on {copies} running nodes; add a node or disks"
+                )),
                 false => Ok(()),
             };
         }
         Command::Pool(PoolCommand::SetSpread(fs, Some(ref key))) => {
-            return match end.mirrors.values().find(|mirror| mirror.fs == fs && !end.is_spread(mirror)) {
+            return match end
+                .mirrors
+                .values()
+                .find(|mirror| mirror.fs == fs && !end.is_spread(mirror))
+            {
                 Some(mirror) => Err(format!(
-                    "spread={key} needs room on running nodes with {} different labels; see 'pulsar node list', and label the nodes \
-                     with 'pulsar node label NODE {key}=VALUE'",
+                    "spread={key} needs room on running nodes with {} different labels; see \
+                     'pulsar node list', and label the nodes with 'pulsar node label NODE \
+                     {key}=VALUE'",
                     end.wanted(mirror)
                 )),
                 None => Ok(()),
@@ -126,16 +203,22 @@ fn require_space(before: &Config, after: &Config, end: &Config, command: &Comman
         }
         _ => return Ok(()),
     };
-    let is_stuck = |copy: &Member| end.covers(drainee, copy.disk) && !end.disks[&copy.disk].is_out();
+    let is_stuck =
+        |copy: &Member| end.covers(drainee, copy.disk) && !end.disks[&copy.disk].is_out();
     // The wish can also take the place on which an earlier drain counts.
     let lacked = LazyCell::new(|| VecSet::from_iter(mended(before).lacking()));
-    let stuck = end.lacking().filter(|id| end.mirrors[id].members.iter().any(is_stuck) || !lacked.contains(id));
+    let stuck = end
+        .lacking()
+        .filter(|id| end.mirrors[id].members.iter().any(is_stuck) || !lacked.contains(id));
     let stuck = stuck.map(|id| &end.mirrors[&id]);
-    match stuck.map(|mirror| u64::from(mirror.blocks) / 256).sum::<u64>() {
+    match stuck
+        .map(|mirror| u64::from(mirror.blocks) / 256)
+        .sum::<u64>()
+    {
         0 => Ok(()),
         mib => Err(format!(
-            "{what}: there is no room for {mib} MiB of its copies on nodes that do not have them already; add a node, or a disk to such \
-             a node, or run 'pulsar fs trim'"
+            "{what}: there is no room for {mib} MiB of its copies on nodes that do not have them \
+             already; add a node, or a disk to such a node, or run 'pulsar fs trim'"
         )),
     }
 }

@@ -4,19 +4,25 @@
 //!
 //! Invariants:
 //! - Missing copies get their space first.
-//! - A new mirror takes no more from what the pool can deliver than its own size. So a file system gets what `df` has promised.
-//! - No mirror gets a number of 2^24 or above. The log cannot refuse that, because its commands must keep their meaning.
+//! - A new mirror takes no more from what the pool can deliver than its own size. So a file system
+//!   gets what `df` has promised.
+//! - No mirror gets a number of 2^24 or above. The log cannot refuse that, because its commands
+//!   must keep their meaning.
 
 use super::draft::{Draft, Place, regions_of};
 use super::space::{DomainSpace, power_below};
-use crate::config::{AREA_REGIONS_MAX, Applied, Command, Config, PoolCommand, REGION, Sizing, Step, check_name};
+use crate::config::{
+    AREA_REGIONS_MAX, Applied, Command, Config, PoolCommand, REGION, Sizing, Step, check_name,
+};
 use crate::ids::{FsId, NodeId};
 use crate::{VecMap, VecSet};
 use std::cmp::Reverse;
 
-/// A new mirror has about this part of an average disk at least. Smaller ones would make the configuration large.
+/// A new mirror has about this part of an average disk at least. Smaller ones would make the
+/// configuration large.
 const PARTS_MAX: u64 = 256;
-/// A new mirror has at most this part. Larger ones would keep unused space from other file systems, and find no gap in a heal.
+/// A new mirror has at most this part. Larger ones would keep unused space from other file systems,
+/// and find no gap in a heal.
 const PARTS_MIN: u64 = 16;
 /// Structures and data use different regions, and a small file wants both in one mirror.
 const REGIONS_MIN: u64 = 2;
@@ -51,12 +57,17 @@ impl Config {
     }
 
     fn require_mirror_numbers(&self) -> Result<(), String> {
-        let refusal = "this cluster has used up its numbers for mirrors; copy the data to a new cluster with 'pulsar replicate'";
-        if self.has_mirror_numbers() { Ok(()) } else { Err(refusal.into()) }
+        let refusal = "this cluster has used up its numbers for mirrors; copy the data to a new \
+                       cluster with 'pulsar replicate'";
+        if self.has_mirror_numbers() {
+            Ok(())
+        } else {
+            Err(refusal.into())
+        }
     }
 
-    /// The number of mirrors by which a file system of this many blocks grows, and the number of regions in each. All disks share
-    /// the work, and a small file system doubles.
+    /// The number of mirrors by which a file system of this many blocks grows, and the number of
+    /// regions in each. All disks share the work, and a small file system doubles.
     pub(super) fn extension(&self, blocks: u64) -> (u64, u64) {
         if !self.is_planned() {
             return self.old_extension(blocks);
@@ -73,7 +84,10 @@ impl Config {
 pub fn growth(config: &Config, fs: FsId) -> Option<Command> {
     config.require_mirror_numbers().ok()?;
     if !config.is_planned() {
-        return Some(Command::Pool(PoolCommand::Extend(fs, config.filesystems.get(&fs)?.mirrors.len() as u32)));
+        return Some(Command::Pool(PoolCommand::Extend(
+            fs,
+            config.filesystems.get(&fs)?.mirrors.len() as u32,
+        )));
     }
     let mut draft = Draft::after_repairs(config);
     draft.extend(fs);
@@ -85,15 +99,33 @@ pub fn growth(config: &Config, fs: FsId) -> Option<Command> {
 /// # Errors
 /// If the cluster has no space for it. The text says what to do.
 pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
-    let NewFs { name, uuid, copies, sizing, spread } = new.clone();
+    let NewFs {
+        name,
+        uuid,
+        copies,
+        sizing,
+        spread,
+    } = new.clone();
     config.require_mirror_numbers()?;
     if !config.is_planned() {
         return Ok(match sizing {
-            Sizing::Pooled(limit) => Command::Pool(PoolCommand::Create { name, uuid, copies, limit }),
-            Sizing::Reserved(blocks) => Command::FsCreate { name, uuid, copies, blocks },
+            Sizing::Pooled(limit) => Command::Pool(PoolCommand::Create {
+                name,
+                uuid,
+                copies,
+                limit,
+            }),
+            Sizing::Reserved(blocks) => Command::FsCreate {
+                name,
+                uuid,
+                copies,
+                blocks,
+            },
         });
     }
-    let has_names = config.check_fs_name(&name).and_then(|()| spread.iter().try_for_each(|key| check_name("label", key)));
+    let has_names = config
+        .check_fs_name(&name)
+        .and_then(|()| spread.iter().try_for_each(|key| check_name("label", key)));
     if let Err(Applied::Refused(why)) = has_names {
         return Err(why);
     }
@@ -101,14 +133,24 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
         return Err("a file system needs at least one copy of every block".into());
     }
     let (mut draft, fs) = (Draft::after_repairs(config), FsId(config.next.fs));
-    draft.push(Step::AddFs { fs, name, uuid, copies, sizing, spread });
+    draft.push(Step::AddFs {
+        fs,
+        name,
+        uuid,
+        copies,
+        sizing,
+        spread,
+    });
     draft.require_domains(fs)?;
     match sizing {
         Sizing::Pooled(_) => draft.extend(fs),
         Sizing::Reserved(blocks) => draft.reserve(fs, blocks)?,
     }
     let has_mirror = draft.config.size_of(fs) > 0;
-    draft.command().filter(|_| has_mirror).ok_or_else(|| nothing_fits(config, copies))
+    draft
+        .command()
+        .filter(|_| has_mirror)
+        .ok_or_else(|| nothing_fits(config, copies))
 }
 
 /// The command that gives a reserved file system this many more blocks, or all that are free.
@@ -116,20 +158,33 @@ pub fn creation(config: &Config, new: &NewFs) -> Result<Command, String> {
 /// # Errors
 /// If the cluster has no space for that. The text says what to do.
 pub fn enlargement(config: &Config, fs: FsId, blocks: Option<u64>) -> Result<Command, String> {
-    let info =
-        config.filesystems.get(&fs).filter(|info| info.formatted).ok_or_else(|| format!("there is no file system {fs}"))?;
+    let info = config
+        .filesystems
+        .get(&fs)
+        .filter(|info| info.formatted)
+        .ok_or_else(|| format!("there is no file system {fs}"))?;
     config.require_mirror_numbers()?;
     if !config.is_planned() {
-        return Ok(Command::FsGrow { fs, mirrors: info.mirrors.len() as u32, blocks });
+        return Ok(Command::FsGrow {
+            fs,
+            mirrors: info.mirrors.len() as u32,
+            blocks,
+        });
     }
     let mut draft = Draft::after_repairs(config);
     draft.require_domains(fs)?;
     draft.reserve(fs, blocks)?;
-    draft.command().ok_or_else(|| nothing_fits(config, info.copies))
+    draft
+        .command()
+        .ok_or_else(|| nothing_fits(config, info.copies))
 }
 
 fn nothing_fits(config: &Config, copies: u8) -> String {
-    format!("too little free space: {copies} copies of at least {} MiB do not fit{}", REGION / 256, config.zeroing_advice())
+    format!(
+        "too little free space: {copies} copies of at least {} MiB do not fit{}",
+        REGION / 256,
+        config.zeroing_advice()
+    )
 }
 
 impl Draft {
@@ -137,56 +192,104 @@ impl Draft {
     fn after_repairs(config: &Config) -> Draft {
         let mut draft = Draft::of(config);
         draft.repair();
-        // A heal that needs space takes several rounds, and its window is free long before the last one.
+        // A heal that needs space takes several rounds, and its window is free long before the last
+        // one.
         if draft.config.lacking().next().is_some() {
             for mirror in super::mended(config).mirrors.values() {
                 let area = |base: u64| base / REGION..base / REGION + regions_of(mirror);
-                mirror.members.iter().for_each(|copy| draft.space.take(copy.disk, area(copy.base)));
+                mirror
+                    .members
+                    .iter()
+                    .for_each(|copy| draft.space.take(copy.disk, area(copy.base)));
             }
         }
-        Draft { steps: Vec::new(), ..draft }
+        Draft {
+            steps: Vec::new(),
+            ..draft
+        }
     }
 
     fn require_domains(&self, fs: FsId) -> Result<(), String> {
-        let (config, copies) = (&self.config, usize::from(self.config.filesystems[&fs].copies));
-        let running: Vec<_> = self.space.0.iter().filter(|(_, pool_disk)| pool_disk.serves).map(|(disk, _)| *disk).collect();
-        let mut domains: Vec<_> = self.nodes_of(&running).into_iter().filter_map(|node| config.domain_of(fs, node)).collect();
+        let (config, copies) = (
+            &self.config,
+            usize::from(self.config.filesystems[&fs].copies),
+        );
+        let running: Vec<_> = self
+            .space
+            .0
+            .iter()
+            .filter(|(_, pool_disk)| pool_disk.serves)
+            .map(|(disk, _)| *disk)
+            .collect();
+        let mut domains: Vec<_> = self
+            .nodes_of(&running)
+            .into_iter()
+            .filter_map(|node| config.domain_of(fs, node))
+            .collect();
         domains.sort_unstable();
         domains.dedup();
         match (domains.len(), config.placement.spreads.get(&fs)) {
             (found, _) if found >= copies => Ok(()),
             (found, Some(key)) => Err(format!(
-                "{copies} copies with spread={key} need working disks on nodes with {copies} different labels, there are {found}: \
-                 label the nodes with 'pulsar node label NODE {key}=VALUE'"
+                "{copies} copies with spread={key} need working disks on nodes with {copies} \
+                 different labels, there are {found}: label the nodes with 'pulsar node label \
+                 NODE {key}=VALUE'"
             )),
-            (0, None) => Err("no node that is up has a working disk: add one with 'pulsar disk add'".into()),
+            (0, None) => {
+                Err("no node that is up has a working disk: add one with 'pulsar disk add'".into())
+            }
             (found, None) => Err(format!(
-                "{copies} copies need working disks on {copies} nodes that are up, there are {found}: let another machine join \
-                 ('pulsar token'), give a disk to a node without one, or create the file system with --copies {found}"
+                "{copies} copies need working disks on {copies} nodes that are up, there are \
+                 {found}: let another machine join ('pulsar token'), give a disk to a node \
+                 without one, or create the file system with --copies {found}"
             )),
         }
     }
 
     fn extend(&mut self, fs: FsId) {
-        let (Some(allowed), before) = (self.config.allowed_regions(fs), self.config.size_of(fs)) else { return };
+        let (Some(allowed), before) = (self.config.allowed_regions(fs), self.config.size_of(fs))
+        else {
+            return;
+        };
         let (mirrors, size) = self.config.extension(before);
         // A file system with a low limit must use all disks, too.
-        let size = size.min(power_below((allowed.saturating_add(before / REGION) / mirrors).max(REGIONS_MIN)));
+        let size = size.min(power_below(
+            (allowed.saturating_add(before / REGION) / mirrors).max(REGIONS_MIN),
+        ));
         self.add_mirrors(fs, size, mirrors, allowed);
     }
 
     fn reserve(&mut self, fs: FsId, blocks: Option<u64>) -> Result<(), String> {
         self.space.0.retain(|_, pool_disk| pool_disk.serves);
-        let free = self.space.domain_space(&self.config, fs).deliverable(self.config.filesystems[&fs].copies.into());
+        let free = self
+            .space
+            .domain_space(&self.config, fs)
+            .deliverable(self.config.filesystems[&fs].copies.into());
         let wanted = blocks.map_or(free, |blocks| blocks.div_ceil(REGION).max(1));
         if wanted > free && free > 0 {
-            let waste = self.config.disks.values().flat_map(|disk| &disk.waste).map(|area| u64::from(area.blocks) / REGION);
-            let zeroing = if wanted <= free + waste.sum::<u64>() { self.config.zeroing_advice() } else { String::new() };
+            let waste = self
+                .config
+                .disks
+                .values()
+                .flat_map(|disk| &disk.waste)
+                .map(|area| u64::from(area.blocks) / REGION);
+            let zeroing = if wanted <= free + waste.sum::<u64>() {
+                self.config.zeroing_advice()
+            } else {
+                String::new()
+            };
             let [wanted, free] = [wanted, free].map(|regions| regions.saturating_mul(REGION / 256));
-            return Err(format!("too little free space: {wanted} MiB requested, {free} MiB available{zeroing}"));
+            return Err(format!(
+                "too little free space: {wanted} MiB requested, {free} MiB available{zeroing}"
+            ));
         }
         let (disks, size) = self.config.extension(wanted.saturating_mul(REGION));
-        self.add_mirrors(fs, size.min(power_below((wanted / disks).max(REGIONS_MIN))), u64::MAX, wanted);
+        self.add_mirrors(
+            fs,
+            size.min(power_below((wanted / disks).max(REGIONS_MIN))),
+            u64::MAX,
+            wanted,
+        );
         Ok(())
     }
 
@@ -198,42 +301,78 @@ impl Draft {
             self.note_pairs(&mut pairs, &disks, u64::from(mirror.blocks) / REGION);
         }
         for _ in 0..count.min(NUMBERS_MARGIN.into()) {
-            let sizes = std::iter::successors(Some(power_below(size.min(total))), |size| Some(size / 2));
-            let found = sizes.take_while(|size| *size > 0).find_map(|size| Some((size, self.lay_out(fs, size, &pairs)?)));
+            let sizes =
+                std::iter::successors(Some(power_below(size.min(total))), |size| Some(size / 2));
+            let found = sizes
+                .take_while(|size| *size > 0)
+                .find_map(|size| Some((size, self.lay_out(fs, size, &pairs)?)));
             let Some((size, places)) = found else { return };
-            self.note_pairs(&mut pairs, &Vec::from_iter(places.iter().map(|(disk, _)| *disk)), size);
-            places.iter().for_each(|(disk, start)| self.space.take(*disk, *start..start + size));
-            let areas = places.into_iter().map(|(disk, start)| (disk, start * REGION)).collect();
-            self.push(Step::AddMirror { fs, blocks: (size * REGION) as u32, areas });
+            self.note_pairs(
+                &mut pairs,
+                &Vec::from_iter(places.iter().map(|(disk, _)| *disk)),
+                size,
+            );
+            places
+                .iter()
+                .for_each(|(disk, start)| self.space.take(*disk, *start..start + size));
+            let areas = places
+                .into_iter()
+                .map(|(disk, start)| (disk, start * REGION))
+                .collect();
+            self.push(Step::AddMirror {
+                fs,
+                blocks: (size * REGION) as u32,
+                areas,
+            });
             total -= size;
         }
     }
 
     fn note_pairs(&self, pairs: &mut Pairs, disks: &[crate::DiskId], size: u64) {
         let nodes = self.nodes_of(disks);
-        nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b))).for_each(|pair| *pairs.entry(pair).or_default() += size);
+        nodes
+            .iter()
+            .flat_map(|a| nodes.iter().map(move |b| (*a, *b)))
+            .for_each(|pair| *pairs.entry(pair).or_default() += size);
     }
 
-    /// Chooses the places of a new mirror. Running domains come first, and among them those with the most space. Where the free
-    /// space is nearly equal, nodes that share little become partners, so that the rebuild of a node reads from all others.
+    /// Chooses the places of a new mirror. Running domains come first, and among them those with
+    /// the most space. Where the free space is nearly equal, nodes that share little become
+    /// partners, so that the rebuild of a node reads from all others.
     fn lay_out(&self, fs: FsId, size: u64, pairs: &Pairs) -> Option<Vec<Place>> {
-        let (domain_space, copies) =
-            (self.space.domain_space(&self.config, fs), usize::from(self.config.filesystems.get(&fs)?.copies));
+        let (domain_space, copies) = (
+            self.space.domain_space(&self.config, fs),
+            usize::from(self.config.filesystems.get(&fs)?.copies),
+        );
         let offers = self.offers(size, &domain_space);
-        let running = domain_space.serving.values().filter(|free_space| **free_space > 0).count();
+        let running = domain_space
+            .serving
+            .values()
+            .filter(|free_space| **free_space > 0)
+            .count();
         [2 * size, 0].into_iter().find_map(|slack| {
-            let (mut left, mut chosen, mut after) = (offers.clone(), Vec::<Offer>::new(), domain_space.clone());
+            let (mut left, mut chosen, mut after) =
+                (offers.clone(), Vec::<Offer>::new(), domain_space.clone());
             while chosen.len() < copies.min(domain_space.all.len()) {
                 let best = *left.first()?;
-                let is_near = |offer: &Offer| offer.serves == best.serves && offer.free_space + slack >= best.free_space;
-                let shared = |offer: &Offer| chosen.iter().filter_map(|other| pairs.get(&(offer.node, other.node))).sum::<u64>();
+                let is_near = |offer: &Offer| {
+                    offer.serves == best.serves && offer.free_space + slack >= best.free_space
+                };
+                let shared = |offer: &Offer| {
+                    chosen
+                        .iter()
+                        .filter_map(|other| pairs.get(&(offer.node, other.node)))
+                        .sum::<u64>()
+                };
                 let next = left.iter().copied().filter(is_near).min_by_key(shared)?;
                 left.retain(|offer| offer.domain != next.domain);
                 after.change(next.domain, next.serves, -size.cast_signed());
                 chosen.push(next);
             }
-            let is_safe = chosen.iter().filter(|offer| offer.serves).count() >= running.min(chosen.len()).max(1);
-            let is_thrifty = after.deliverable(copies) + size >= domain_space.deliverable(copies) || (size, slack) == (1, 0);
+            let is_safe = chosen.iter().filter(|offer| offer.serves).count()
+                >= running.min(chosen.len()).max(1);
+            let is_thrifty = after.deliverable(copies) + size >= domain_space.deliverable(copies)
+                || (size, slack) == (1, 0);
             (is_safe && is_thrifty).then(|| chosen.iter().map(|offer| offer.place).collect())
         })
     }
@@ -242,16 +381,41 @@ impl Draft {
     fn offers(&self, size: u64, domain_space: &DomainSpace) -> Vec<Offer> {
         let (nodes, mut offers) = (self.space.by_node(), Vec::new());
         for (disk, pool_disk) in &self.space.0 {
-            let (Some(domain), Some(start)) = (domain_space.domains.get(&pool_disk.node).copied(), pool_disk.fit(size)) else {
+            let (Some(domain), Some(start)) = (
+                domain_space.domains.get(&pool_disk.node).copied(),
+                pool_disk.fit(size),
+            ) else {
                 continue;
             };
             let (node, serves) = (pool_disk.node, pool_disk.serves);
-            let free_space = if serves { domain_space.serving[&domain] } else { domain_space.all[&domain] };
-            offers.push((Offer { domain, node, serves, free_space, place: (*disk, start) }, pool_disk.fill()));
+            let free_space = if serves {
+                domain_space.serving[&domain]
+            } else {
+                domain_space.all[&domain]
+            };
+            offers.push((
+                Offer {
+                    domain,
+                    node,
+                    serves,
+                    free_space,
+                    place: (*disk, start),
+                },
+                pool_disk.fill(),
+            ));
         }
-        offers.sort_by_key(|(offer, fill)| (Reverse((offer.serves, offer.free_space, nodes[&offer.node])), *fill));
+        offers.sort_by_key(|(offer, fill)| {
+            (
+                Reverse((offer.serves, offer.free_space, nodes[&offer.node])),
+                *fill,
+            )
+        });
         let mut seen = VecSet::new();
-        offers.into_iter().map(|(offer, _)| offer).filter(|offer| seen.insert(offer.domain)).collect()
+        offers
+            .into_iter()
+            .map(|(offer, _)| offer)
+            .filter(|offer| seen.insert(offer.domain))
+            .collect()
     }
 }
 

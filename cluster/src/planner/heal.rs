@@ -7,27 +7,48 @@ use crate::ids::{DiskId, MirrorId};
 use std::cmp::Reverse;
 
 impl Draft {
-    /// Heals first, and then drains. Large mirrors come first, because small ones fit the gaps that they leave. Returns the mirrors
-    /// that have found no place, each with the disks of its copies.
+    /// Heals first, and then drains. Large mirrors come first, because small ones fit the gaps that
+    /// they leave. Returns the mirrors that have found no place, each with the disks of its copies.
     pub(super) fn heal(&mut self) -> Vec<(MirrorId, Vec<DiskId>)> {
         let is_short = |mirror: &MirrorInfo| {
-            self.config.count_copies(mirror, |copy| self.config.stays(copy.disk) && !self.is_void(copy))
-                < self.config.wanted(mirror)
+            self.config.count_copies(mirror, |copy| {
+                self.config.stays(copy.disk) && !self.is_void(copy)
+            }) < self.config.wanted(mirror)
         };
-        let mut lacking: Vec<MirrorId> =
-            self.config.mirrors.iter().filter(|(_, mirror)| is_short(mirror)).map(|(id, _)| *id).collect();
+        let mut lacking: Vec<MirrorId> = self
+            .config
+            .mirrors
+            .iter()
+            .filter(|(_, mirror)| is_short(mirror))
+            .map(|(id, _)| *id)
+            .collect();
         lacking.sort_by_cached_key(|id| {
             let (config, mirror) = (&self.config, &self.config.mirrors[id]);
-            let exist = config.count_copies(mirror, |copy| config.stays(copy.disk) || config.is_current(copy));
+            let exist = config.count_copies(mirror, |copy| {
+                config.stays(copy.disk) || config.is_current(copy)
+            });
             let stay = config.count_copies(mirror, |copy| config.stays(copy.disk));
-            Reverse((config.wanted(mirror).saturating_sub(exist), config.wanted(mirror).saturating_sub(stay), mirror.blocks))
+            Reverse((
+                config.wanted(mirror).saturating_sub(exist),
+                config.wanted(mirror).saturating_sub(stay),
+                mirror.blocks,
+            ))
         });
         let mut homeless = Vec::new();
         for id in lacking {
             let (mut kept, mirror) = (self.kept(id, &VecMap::new()), &self.config.mirrors[&id]);
             let (wanted, before) = (self.config.wanted(mirror), kept.len());
-            if mirror.members.iter().any(|copy| self.config.is_current(copy)) {
-                kept.retain(|disk| !mirror.members.iter().any(|copy| copy.disk == *disk && self.is_void(copy)));
+            if mirror
+                .members
+                .iter()
+                .any(|copy| self.config.is_current(copy))
+            {
+                kept.retain(|disk| {
+                    !mirror
+                        .members
+                        .iter()
+                        .any(|copy| copy.disk == *disk && self.is_void(copy))
+                });
             }
             let voids = before - kept.len();
             while kept.len() < wanted {
@@ -46,10 +67,15 @@ impl Draft {
     /// Moves a copy of each mirror that can gain a domain.
     pub(super) fn spread(&mut self) {
         let spreads = &self.config.placement.spreads;
-        let crowded =
-            self.config.mirrors.iter().filter(|(_, mirror)| spreads.contains_key(&mirror.fs) && self.is_settled(mirror));
-        let crowded: Vec<_> =
-            crowded.filter(|(_, mirror)| !self.config.is_spread(mirror)).map(|(id, m)| (*id, m.clone())).collect();
+        let crowded = self
+            .config
+            .mirrors
+            .iter()
+            .filter(|(_, mirror)| spreads.contains_key(&mirror.fs) && self.is_settled(mirror));
+        let crowded: Vec<_> = crowded
+            .filter(|(_, mirror)| !self.config.is_spread(mirror))
+            .map(|(id, m)| (*id, m.clone()))
+            .collect();
         for (id, mirror) in crowded {
             // Each move takes space from writers until it ends.
             if self.config.placement.moves.len() >= self.config.disks.len() {
@@ -60,7 +86,10 @@ impl Draft {
             all.sort_by_key(|disk| free_space.get(&self.config.disks[disk].node));
             let gains = |from: &DiskId| {
                 let place = self.place_move(&self.space, id, *from, |_| true)?;
-                let after: Vec<DiskId> = all.iter().map(|disk| if disk == from { place.0 } else { *disk }).collect();
+                let after: Vec<DiskId> = all
+                    .iter()
+                    .map(|disk| if disk == from { place.0 } else { *disk })
+                    .collect();
                 (self.domains_of(&mirror, &after).len() > before).then_some((place, *from))
             };
             if let Some((place, from)) = all.iter().find_map(gains) {

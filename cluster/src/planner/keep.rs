@@ -15,28 +15,49 @@ fn age(copy: &Member) -> Epoch {
 }
 
 impl Draft {
-    /// Whether a copy has never been filled, and cannot be filled now. A copy elsewhere loses nothing against it.
+    /// Whether a copy has never been filled, and cannot be filled now. A copy elsewhere loses
+    /// nothing against it.
     pub(super) fn is_void(&self, copy: &Member) -> bool {
         age(copy) == Epoch(0) && !self.config.serves(copy.disk)
     }
 
-    /// The disks of the copies that a mirror keeps. They stay, and are on different nodes, and in different domains where possible.
-    /// Among equal copies, those on the nodes with the most `free_space` stay.
+    /// The disks of the copies that a mirror keeps. They stay, and are on different nodes, and in
+    /// different domains where possible. Among equal copies, those on the nodes with the most
+    /// `free_space` stay.
     pub(super) fn kept(&self, id: MirrorId, free_space: &VecMap<NodeId, u64>) -> Vec<DiskId> {
         let (config, mirror) = (&self.config, &self.config.mirrors[&id]);
         let source = config.placement.moves.get(&id).map(|going| going.from);
-        let mut staying: Vec<&Member> = mirror.members.iter().filter(|copy| config.stays(copy.disk)).collect();
+        let mut staying: Vec<&Member> = mirror
+            .members
+            .iter()
+            .filter(|copy| config.stays(copy.disk))
+            .collect();
         staying.sort_by_key(|copy| {
             let disk = &config.disks[&copy.disk];
             let is_useful = !disk.is_out() || copy.state == MemberState::InSync;
-            Reverse((is_useful, Some(copy.disk) != source, age(copy), config.serves(copy.disk), free_space.get(&disk.node)))
+            Reverse((
+                is_useful,
+                Some(copy.disk) != source,
+                age(copy),
+                config.serves(copy.disk),
+                free_space.get(&disk.node),
+            ))
         });
         let (mut kept, mut nodes, mut domains) = (Vec::new(), VecSet::new(), VecSet::new());
         for (needs_domain, takes_void) in [(true, false), (false, false), (false, true)] {
-            let copies = staying.iter().filter(|copy| takes_void || !self.is_void(copy));
+            let copies = staying
+                .iter()
+                .filter(|copy| takes_void || !self.is_void(copy));
             for (disk, node) in copies.map(|copy| (copy.disk, config.disks[&copy.disk].node)) {
-                let mut is_apart = || config.domain_of(mirror.fs, node).is_some_and(|domain| domains.insert(domain));
-                if kept.len() < config.wanted(mirror) && (!needs_domain || is_apart()) && nodes.insert(node) {
+                let mut is_apart = || {
+                    config
+                        .domain_of(mirror.fs, node)
+                        .is_some_and(|domain| domains.insert(domain))
+                };
+                if kept.len() < config.wanted(mirror)
+                    && (!needs_domain || is_apart())
+                    && nodes.insert(node)
+                {
                     kept.push(disk);
                 }
             }
@@ -53,7 +74,9 @@ impl Draft {
             extras.sort_by_key(|copy| (self.config.stays(copy.disk), age(copy)));
             for extra in extras {
                 if self.can_drop(&self.config.mirrors[&id], &extra, kept.len()) {
-                    *free_space.entry(self.config.disks[&extra.disk].node).or_default() += size;
+                    *free_space
+                        .entry(self.config.disks[&extra.disk].node)
+                        .or_default() += size;
                     self.push(Step::DropCopy(id, extra.disk));
                 }
             }
@@ -62,17 +85,27 @@ impl Draft {
 
     fn can_drop(&self, mirror: &MirrorInfo, extra: &Member, kept: usize) -> bool {
         let (config, wanted) = (&self.config, self.config.wanted(mirror));
-        let current: Vec<DiskId> = mirror.members.iter().filter(|copy| config.is_current(copy)).map(|copy| copy.disk).collect();
+        let current: Vec<DiskId> = mirror
+            .members
+            .iter()
+            .filter(|copy| config.is_current(copy))
+            .map(|copy| copy.disk)
+            .collect();
         if extra.state == MemberState::InSync {
-            let rest: Vec<DiskId> = current.iter().copied().filter(|disk| *disk != extra.disk).collect();
-            let keeps_domains = self.domains_of(mirror, &rest).len() >= self.domains_of(mirror, &current).len().min(wanted);
+            let rest: Vec<DiskId> = current
+                .iter()
+                .copied()
+                .filter(|disk| *disk != extra.disk)
+                .collect();
+            let keeps_domains = self.domains_of(mirror, &rest).len()
+                >= self.domains_of(mirror, &current).len().min(wanted);
             // A disk that must empty does so, even if no other domain has space.
             let must_go = !config.stays(extra.disk) && config.is_complete(mirror);
             return config.can_spare(mirror, extra.disk) && (keeps_domains || must_go);
         }
         // An outdated copy catches up quickly, and `--accept-loss` can fall back to it.
-        let is_useless =
-            config.disks[&extra.disk].is_out() && !config.stays(extra.disk) || age(extra) == Epoch(0) && kept >= wanted;
+        let is_useless = config.disks[&extra.disk].is_out() && !config.stays(extra.disk)
+            || age(extra) == Epoch(0) && kept >= wanted;
         self.nodes_of(&current).len() >= wanted || is_useless && !current.is_empty()
     }
 }

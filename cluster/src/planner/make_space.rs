@@ -1,9 +1,11 @@
 //! Moves copies away, so that a copy without a place gets one.
 //!
-//! The pool can have free space only on nodes that have a copy already, or only in gaps that are too small. The planner then empties
-//! a *window* on a suitable disk. After the moves and the zeroing, an ordinary heal finds it.
+//! The pool can have free space only on nodes that have a copy already, or only in gaps that are
+//! too small. The planner then empties a *window* on a suitable disk. After the moves and the
+//! zeroing, an ordinary heal finds it.
 //!
-//! Invariant: a round begins only after the last one has ended, and each round lets a mirror heal. So the rounds end.
+//! Invariant: a round begins only after the last one has ended, and each round lets a mirror heal.
+//! So the rounds end.
 
 use super::draft::{Draft, regions_of};
 use crate::config::{REGION, Step};
@@ -30,10 +32,10 @@ struct Window {
 impl Draft {
     pub(super) fn make_space(&mut self, homeless: &[(MirrorId, Vec<DiskId>)]) {
         let config = &self.config;
-        let is_moving =
-            config.placement.moves.iter().any(|(id, going)| {
-                config.serves(going.to) && config.mirrors[id].members.len() > config.wanted(&config.mirrors[id])
-            });
+        let is_moving = config.placement.moves.iter().any(|(id, going)| {
+            config.serves(going.to)
+                && config.mirrors[id].members.len() > config.wanted(&config.mirrors[id])
+        });
         if homeless.is_empty() || is_moving || config.is_zeroing() {
             return;
         }
@@ -43,9 +45,17 @@ impl Draft {
             if emptied == WINDOWS_MAX || hopeless.contains(&need) {
                 continue;
             }
-            match self.windows(*id, kept, &areas).into_iter().take(TRIES_MAX).find(|window| self.empty(window)) {
+            match self
+                .windows(*id, kept, &areas)
+                .into_iter()
+                .take(TRIES_MAX)
+                .find(|window| self.empty(window))
+            {
                 Some(window) => {
-                    areas.entry(window.disk).or_default().push((window.regions, None));
+                    areas
+                        .entry(window.disk)
+                        .or_default()
+                        .push((window.regions, None));
                     emptied += 1;
                 }
                 None => drop(hopeless.insert(need)),
@@ -57,27 +67,61 @@ impl Draft {
         let mut areas = VecMap::<DiskId, Vec<Area>>::new();
         for (id, mirror) in &self.config.mirrors {
             for copy in &mirror.members {
-                let can_move = self.is_settled(mirror) && self.place_move(&self.space, *id, copy.disk, |_| true).is_some();
+                let can_move = self.is_settled(mirror)
+                    && self
+                        .place_move(&self.space, *id, copy.disk, |_| true)
+                        .is_some();
                 let start = copy.base / REGION;
-                areas.entry(copy.disk).or_default().push((start..start + regions_of(mirror), can_move.then_some(*id)));
+                areas
+                    .entry(copy.disk)
+                    .or_default()
+                    .push((start..start + regions_of(mirror), can_move.then_some(*id)));
             }
         }
         areas
     }
 
     /// The windows that would give a mirror a place, the cheapest first.
-    fn windows(&self, id: MirrorId, kept: &[DiskId], areas: &VecMap<DiskId, Vec<Area>>) -> Vec<Window> {
-        let (size, nodes, mut windows) = (regions_of(&self.config.mirrors[&id]), self.nodes_of(kept), Vec::new());
-        for (disk, pool_disk) in
-            self.space.0.iter().filter(|(disk, pool_disk)| !nodes.contains(&pool_disk.node) && self.config.can_take(**disk, id))
-        {
-            let Some(areas) = areas.get(disk) else { continue };
-            let starts: VecSet<u64> = areas.iter().flat_map(|(area, _)| [area.start, area.end]).chain([0]).collect();
-            for regions in starts.into_iter().map(|start| start..start + size).filter(|regions| regions.end <= pool_disk.size) {
-                let inside = || areas.iter().filter(|(area, _)| area.start < regions.end && regions.start < area.end);
+    fn windows(
+        &self,
+        id: MirrorId,
+        kept: &[DiskId],
+        areas: &VecMap<DiskId, Vec<Area>>,
+    ) -> Vec<Window> {
+        let (size, nodes, mut windows) = (
+            regions_of(&self.config.mirrors[&id]),
+            self.nodes_of(kept),
+            Vec::new(),
+        );
+        for (disk, pool_disk) in self.space.0.iter().filter(|(disk, pool_disk)| {
+            !nodes.contains(&pool_disk.node) && self.config.can_take(**disk, id)
+        }) {
+            let Some(areas) = areas.get(disk) else {
+                continue;
+            };
+            let starts: VecSet<u64> = areas
+                .iter()
+                .flat_map(|(area, _)| [area.start, area.end])
+                .chain([0])
+                .collect();
+            for regions in starts
+                .into_iter()
+                .map(|start| start..start + size)
+                .filter(|regions| regions.end <= pool_disk.size)
+            {
+                let inside = || {
+                    areas
+                        .iter()
+                        .filter(|(area, _)| area.start < regions.end && regions.start < area.end)
+                };
                 let cost = inside().map(|(area, _)| area.end - area.start).sum();
                 if let Some(mirrors) = inside().map(|(_, mirror)| *mirror).collect() {
-                    windows.push(Window { cost, disk: *disk, regions, mirrors });
+                    windows.push(Window {
+                        cost,
+                        disk: *disk,
+                        regions,
+                        mirrors,
+                    });
                 }
             }
         }
@@ -87,12 +131,18 @@ impl Draft {
 
     /// Whether a step of this plan puts a copy into a window.
     fn fills(&self, step: &Step, window: &Window) -> bool {
-        let Step::AddCopy { mirror, disk, base, .. } = step else { return false };
+        let Step::AddCopy {
+            mirror, disk, base, ..
+        } = step
+        else {
+            return false;
+        };
         let (start, size) = (base / REGION, regions_of(&self.config.mirrors[mirror]));
         *disk == window.disk && start < window.regions.end && window.regions.start < start + size
     }
 
-    /// Moves all copies out of a window, or none. Nothing else in this plan uses the window afterwards.
+    /// Moves all copies out of a window, or none. Nothing else in this plan uses the window
+    /// afterwards.
     fn empty(&mut self, window: &Window) -> bool {
         if self.steps.iter().any(|step| self.fills(step, window)) {
             return false;
@@ -100,12 +150,19 @@ impl Draft {
         let (mut space, mut places) = (self.space.clone(), Vec::new());
         for id in &window.mirrors {
             let mirror = &self.config.mirrors[id];
-            let place = self.is_settled(mirror).then(|| self.place_move(&space, *id, window.disk, |_| true)).flatten();
-            let Some((disk, start)) = place else { return false };
+            let place = self
+                .is_settled(mirror)
+                .then(|| self.place_move(&space, *id, window.disk, |_| true))
+                .flatten();
+            let Some((disk, start)) = place else {
+                return false;
+            };
             space.take(disk, start..start + regions_of(mirror));
             places.push((*id, (disk, start)));
         }
-        places.into_iter().for_each(|(id, place)| self.add_copy(id, place, Some(window.disk)));
+        places
+            .into_iter()
+            .for_each(|(id, place)| self.add_copy(id, place, Some(window.disk)));
         self.space.take(window.disk, window.regions.clone());
         true
     }

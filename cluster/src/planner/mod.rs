@@ -1,22 +1,25 @@
-//! The planner: it chooses the place of every copy. It is a pure function of the configuration, and runs outside the log. So a
-//! better planner needs no new level.
+//! The planner: it chooses the place of every copy. It is a pure function of the configuration, and
+//! runs outside the log. So a better planner needs no new level.
 //!
 //! The leader asks [`next_change`] for the next steps. The order is:
 //!
 //! 1. Drop the copies that a mirror no longer needs (`keep`).
-//! 2. Heal: create missing copies. Then drain: replace the copies on disks that do not stay (`heal`).
+//! 2. Heal: create missing copies. Then drain: replace the copies on disks that do not stay
+//!    (`heal`).
 //! 3. Move other copies to make space for those (`make_space`).
 //! 4. Move copies that share a failure domain (`heal`).
 //! 5. Even out the nodes, and then the disks of each node (`balance`).
 //!
-//! A node that needs space plans its own growth (`grow`). `Draft::place` chooses the place of a copy, and `Draft::lay_out` the places
-//! of a new mirror.
+//! A node that needs space plans its own growth (`grow`). `Draft::place` chooses the place of a
+//! copy, and `Draft::lay_out` the places of a new mirror.
 //!
 //! Invariants:
 //! - A move records its source and its target, so its second step decides nothing.
-//! - Each move heals, makes space for a heal, adds a domain, or narrows a gap. So an idle cluster stops changing.
+//! - Each move heals, makes space for a heal, adds a domain, or narrows a gap. So an idle cluster
+//!   stops changing.
 //!
-//! Excludes: the safety of each step (`config::steps`), and the planners of clusters below [`Level::PLANNER`] (`config::replay`).
+//! Excludes: the safety of each step (`config::steps`), and the planners of clusters below
+//! [`Level::PLANNER`] (`config::replay`).
 //!
 //! [`Level::PLANNER`]: crate::config::Level::PLANNER
 
@@ -41,7 +44,9 @@ use draft::Draft;
 pub fn next_change(config: &Config) -> Option<Command> {
     next_repair(config).or_else(|| {
         if !config.is_planned() {
-            return config.can_balance().then_some(Command::Pool(PoolCommand::Balance));
+            return config
+                .can_balance()
+                .then_some(Command::Pool(PoolCommand::Balance));
         }
         let mut draft = Draft::of(config);
         draft.balance();

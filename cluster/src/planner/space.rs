@@ -25,7 +25,8 @@ pub(super) fn power_below(number: u64) -> u64 {
     number.checked_ilog2().map_or(0, |log| 1 << log)
 }
 
-/// Cuts a gap into the largest pieces whose sizes are powers of two, and that begin at a multiple of their size.
+/// Cuts a gap into the largest pieces whose sizes are powers of two, and that begin at a multiple
+/// of their size.
 fn pieces(mut gap: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
     std::iter::from_fn(move || {
         let size = power_below(gap.end - gap.start).min(1 << gap.start.trailing_zeros().min(63));
@@ -35,15 +36,26 @@ fn pieces(mut gap: Range<u64>) -> impl Iterator<Item = (u64, u64)> {
 }
 
 impl PoolDisk {
-    /// Where a copy fits best. Small copies stay together in aligned pieces, so that large gaps stay whole.
+    /// Where a copy fits best. Small copies stay together in aligned pieces, so that large gaps
+    /// stay whole.
     pub(super) fn fit(&self, size: u64) -> Option<u64> {
         let wide = || self.gaps.iter().filter(|gap| gap.end - gap.start >= size);
-        let aligned = wide().flat_map(|gap| pieces(gap.clone())).filter(|(piece, _)| *piece >= size && size.is_power_of_two());
-        aligned.min().or_else(|| wide().map(|gap| (gap.end - gap.start, gap.start)).min()).map(|(_, start)| start)
+        let aligned = wide()
+            .flat_map(|gap| pieces(gap.clone()))
+            .filter(|(piece, _)| *piece >= size && size.is_power_of_two());
+        aligned
+            .min()
+            .or_else(|| wide().map(|gap| (gap.end - gap.start, gap.start)).min())
+            .map(|(_, start)| start)
     }
 
     pub(super) fn take(&mut self, area: Range<u64>) {
-        let rests = self.gaps.iter().flat_map(|gap| [gap.start..gap.end.min(area.start), gap.start.max(area.end)..gap.end]);
+        let rests = self.gaps.iter().flat_map(|gap| {
+            [
+                gap.start..gap.end.min(area.start),
+                gap.start.max(area.end)..gap.end,
+            ]
+        });
         self.gaps = rests.filter(|gap| !gap.is_empty()).collect();
         self.free = self.gaps.iter().map(|gap| gap.end - gap.start).sum();
     }
@@ -75,54 +87,89 @@ impl Space {
     pub(super) fn of(config: &Config) -> Space {
         let mut pool_disks = VecMap::new();
         for gap in free_space_on(config, |disk| config.is_pooled(disk)) {
-            let (serves, size) = (config.serves(gap.disk), config.disks[&gap.disk].blocks / REGION);
-            let pool_disk =
-                pool_disks.entry(gap.disk).or_insert(PoolDisk { node: gap.node, serves, size, free: 0, gaps: Vec::new() });
-            pool_disk.gaps.push(gap.base / REGION..gap.base / REGION + gap.regions);
+            let (serves, size) = (
+                config.serves(gap.disk),
+                config.disks[&gap.disk].blocks / REGION,
+            );
+            let pool_disk = pool_disks.entry(gap.disk).or_insert(PoolDisk {
+                node: gap.node,
+                serves,
+                size,
+                free: 0,
+                gaps: Vec::new(),
+            });
+            pool_disk
+                .gaps
+                .push(gap.base / REGION..gap.base / REGION + gap.regions);
             pool_disk.free += gap.regions;
         }
         Space(pool_disks)
     }
 
     pub(super) fn take(&mut self, disk: DiskId, area: Range<u64>) {
-        self.0.entry(disk).and_modify(|pool_disk| pool_disk.take(area));
+        self.0
+            .entry(disk)
+            .and_modify(|pool_disk| pool_disk.take(area));
     }
 
     /// The free regions of each node.
     pub(super) fn by_node(&self) -> VecMap<NodeId, u64> {
         let mut free_space = VecMap::new();
-        self.0.values().for_each(|pool_disk| *free_space.entry(pool_disk.node).or_default() += pool_disk.free);
+        self.0
+            .values()
+            .for_each(|pool_disk| *free_space.entry(pool_disk.node).or_default() += pool_disk.free);
         free_space
     }
 
-    /// The free space of each failure domain, for one file system. Nodes that lack its label have none. With fewer domains than
-    /// copies, each node counts as a domain, because the number of copies matters more than their spread.
+    /// The free space of each failure domain, for one file system. Nodes that lack its label have
+    /// none. With fewer domains than copies, each node counts as a domain, because the number of
+    /// copies matters more than their spread.
     pub(super) fn domain_space(&self, config: &Config, fs: FsId) -> DomainSpace {
         let nodes = || self.0.values().map(|pool_disk| pool_disk.node);
-        let mut domains: VecMap<_, _> = nodes().filter_map(|node| Some((node, config.domain_of(fs, node)?))).collect();
-        if config.filesystems.get(&fs).is_some_and(|fs| VecSet::from_iter(domains.values()).len() < fs.copies.into()) {
+        let mut domains: VecMap<_, _> = nodes()
+            .filter_map(|node| Some((node, config.domain_of(fs, node)?)))
+            .collect();
+        if config
+            .filesystems
+            .get(&fs)
+            .is_some_and(|fs| VecSet::from_iter(domains.values()).len() < fs.copies.into())
+        {
             domains = nodes().map(|node| (node, node)).collect();
         }
-        let mut domain_space = DomainSpace { domains, ..DomainSpace::default() };
+        let mut domain_space = DomainSpace {
+            domains,
+            ..DomainSpace::default()
+        };
         for pool_disk in self.0.values() {
-            let Some(&domain) = domain_space.domains.get(&pool_disk.node) else { continue };
+            let Some(&domain) = domain_space.domains.get(&pool_disk.node) else {
+                continue;
+            };
             *domain_space.all.entry(domain).or_default() += pool_disk.free;
-            *domain_space.serving.entry(domain).or_default() += if pool_disk.serves { pool_disk.free } else { 0 };
+            *domain_space.serving.entry(domain).or_default() +=
+                if pool_disk.serves { pool_disk.free } else { 0 };
         }
         domain_space
     }
 }
 
 impl DomainSpace {
-    /// The regions that growth can deliver. It gives each mirror as many running copies as it can. A cluster that has lost too many
-    /// nodes keeps working, with fewer copies.
+    /// The regions that growth can deliver. It gives each mirror as many running copies as it can.
+    /// A cluster that has lost too many nodes keeps working, with fewer copies.
     pub(super) fn deliverable(&self, copies: usize) -> u64 {
         let copies = copies.min(self.all.len());
         let mut serving = self.serving.clone();
-        let mut absent: VecMap<NodeId, u64> = self.all.iter().map(|(domain, all)| (*domain, all - serving[domain])).collect();
+        let mut absent: VecMap<NodeId, u64> = self
+            .all
+            .iter()
+            .map(|(domain, all)| (*domain, all - serving[domain]))
+            .collect();
         let mut sum = 0;
         for running in (1..=copies).rev() {
-            let partners = if running == copies { u64::MAX } else { capacity(&absent, copies - running) };
+            let partners = if running == copies {
+                u64::MAX
+            } else {
+                capacity(&absent, copies - running)
+            };
             let regions = capacity(&serving, running).min(partners);
             spend(&mut serving, regions, running);
             spend(&mut absent, regions, copies - running);
@@ -133,13 +180,19 @@ impl DomainSpace {
 
     /// Records that a domain has lost or gained some space.
     pub(super) fn change(&mut self, domain: NodeId, serves: bool, regions: i64) {
-        for domain_space in [Some(&mut self.all), serves.then_some(&mut self.serving)].into_iter().flatten() {
-            domain_space.entry(domain).and_modify(|free_space| *free_space = free_space.saturating_add_signed(regions));
+        for domain_space in [Some(&mut self.all), serves.then_some(&mut self.serving)]
+            .into_iter()
+            .flatten()
+        {
+            domain_space
+                .entry(domain)
+                .and_modify(|free_space| *free_space = free_space.saturating_add_signed(regions));
         }
     }
 }
 
-/// Takes the space for some copies of some regions. Each domain gives at most one copy, the largest ones first.
+/// Takes the space for some copies of some regions. Each domain gives at most one copy, the largest
+/// ones first.
 fn spend(domain_space: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
     let mut order: Vec<&mut u64> = domain_space.values_mut().collect();
     order.sort_by_key(|free_space| Reverse(**free_space));
@@ -153,8 +206,16 @@ fn spend(domain_space: &mut VecMap<NodeId, u64>, regions: u64, copies: usize) {
 impl Config {
     /// The number of blocks that a file system can still take from the pool.
     pub fn space_for(&self, fs: FsId) -> u64 {
-        let allowed = self.allowed_regions(fs).filter(|_| self.has_mirror_numbers());
-        let (Some(allowed), Some(info)) = (allowed, self.filesystems.get(&fs)) else { return 0 };
-        allowed.min(Space::of(self).domain_space(self, fs).deliverable(info.copies.into())) * REGION
+        let allowed = self
+            .allowed_regions(fs)
+            .filter(|_| self.has_mirror_numbers());
+        let (Some(allowed), Some(info)) = (allowed, self.filesystems.get(&fs)) else {
+            return 0;
+        };
+        allowed.min(
+            Space::of(self)
+                .domain_space(self, fs)
+                .deliverable(info.copies.into()),
+        ) * REGION
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the largest new file system that still leaves space to replace the copies of any one lost node.
+//! Finds the largest new file system that still leaves space to replace the copies of any one lost
+//! node.
 
 use super::foresight::without;
 use super::{NewFs, creation};
@@ -21,20 +22,44 @@ impl Config {
         (fits > 0).then(|| fits * u64::from(REGION_BLOCKS))
     }
 
-    /// Creates a file system in a copy of this configuration. Returns its size, the copy and the new file system.
+    /// Creates a file system in a copy of this configuration. Returns its size, the copy and the
+    /// new file system.
     fn trial(&self, new: &NewFs, blocks: Option<u64>) -> Option<(u64, (Config, FsId))> {
         let mut config = self.clone();
-        let command = creation(self, &NewFs { sizing: Sizing::Reserved(blocks), ..new.clone() }).ok()?;
-        let Applied::Fs(fs) = config.apply(&command) else { return None };
-        let size = config.mirrors.values().filter(|mirror| mirror.fs == fs).map(|mirror| u64::from(mirror.blocks)).sum();
+        let command = creation(
+            self,
+            &NewFs {
+                sizing: Sizing::Reserved(blocks),
+                ..new.clone()
+            },
+        )
+        .ok()?;
+        let Applied::Fs(fs) = config.apply(&command) else {
+            return None;
+        };
+        let size = config
+            .mirrors
+            .values()
+            .filter(|mirror| mirror.fs == fs)
+            .map(|mirror| u64::from(mirror.blocks))
+            .sum();
         Some((size, (config, fs)))
     }
 
     fn leaves_space(&self, new: &NewFs, blocks: u64) -> bool {
-        let Some((_, (config, fs))) = self.trial(new, Some(blocks)) else { return false };
-        let heals =
-            |after: Config| after.filesystems.contains_key(&fs) && after.lacking().all(|mirror| after.mirrors[&mirror].fs != fs);
-        config.nodes.keys().all(|node| heals(without(&config, *node)))
+        let Some((_, (config, fs))) = self.trial(new, Some(blocks)) else {
+            return false;
+        };
+        let heals = |after: Config| {
+            after.filesystems.contains_key(&fs)
+                && after
+                    .lacking()
+                    .all(|mirror| after.mirrors[&mirror].fs != fs)
+        };
+        config
+            .nodes
+            .keys()
+            .all(|node| heals(without(&config, *node)))
     }
 }
 
@@ -48,10 +73,20 @@ mod tests {
         let mut config = test_config(4, 2, 64 * REGION_BLOCKS);
         config.mirrors.clear();
         config.filesystems.clear();
-        let new = |copies| NewFs { name: "new".into(), uuid: [1; 16], copies, sizing: Sizing::Reserved(None), spread: None };
+        let new = |copies| NewFs {
+            name: "new".into(),
+            uuid: [1; 16],
+            copies,
+            sizing: Sizing::Reserved(None),
+            spread: None,
+        };
         let size = config.size_with_spare(&new(2)).unwrap() / u64::from(REGION_BLOCKS);
         // There are four disks of 128 regions. Any three of them must be able to hold all copies.
         assert!((150..=192).contains(&size), "{size} of 256 regions");
-        assert_eq!(config.size_with_spare(&new(4)), None, "three nodes cannot hold four copies");
+        assert_eq!(
+            config.size_with_spare(&new(4)),
+            None,
+            "three nodes cannot hold four copies"
+        );
     }
 }

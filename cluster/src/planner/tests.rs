@@ -22,34 +22,81 @@ fn pool(config: &mut Config, command: PoolCommand) -> bool {
 }
 
 fn up(config: &mut Config, node: NodeId) {
-    run(config, Command::NodeUp { node, incarnation: Incarnation(config.epoch.0 + 1), addr: format!("{node}:1") });
-    run(config, Command::Recovered { epoch: config.epoch });
+    run(
+        config,
+        Command::NodeUp {
+            node,
+            incarnation: Incarnation(config.epoch.0 + 1),
+            addr: format!("{node}:1"),
+        },
+    );
+    run(
+        config,
+        Command::Recovered {
+            epoch: config.epoch,
+        },
+    );
 }
 
 fn down(config: &mut Config, node: NodeId) {
-    run(config, Command::Recovered { epoch: config.epoch });
-    run(config, Command::NodesDown { nodes: vec![(node, Incarnation(u64::MAX))] });
+    run(
+        config,
+        Command::Recovered {
+            epoch: config.epoch,
+        },
+    );
+    run(
+        config,
+        Command::NodesDown {
+            nodes: vec![(node, Incarnation(u64::MAX))],
+        },
+    );
 }
 
 fn lose(config: &mut Config, node: NodeId) -> bool {
     down(config, node);
-    run(config, Command::NodeRemove { node, accept_loss: false })
+    run(
+        config,
+        Command::NodeRemove {
+            node,
+            accept_loss: false,
+        },
+    )
 }
 
 fn add_disk(config: &mut Config, node: NodeId, regions: u64) {
-    run(config, Command::DiskAdd { node, uuid: u128::from(config.next.disk).to_le_bytes(), blocks: regions * REGION });
+    run(
+        config,
+        Command::DiskAdd {
+            node,
+            uuid: u128::from(config.next.disk).to_le_bytes(),
+            blocks: regions * REGION,
+        },
+    );
 }
 
 fn join(config: &mut Config, regions: u64) {
     let node = NodeId(config.next.node);
-    run(config, Command::NodeJoin { name: node.to_string(), addr: format!("{node}:1") });
+    run(
+        config,
+        Command::NodeJoin {
+            name: node.to_string(),
+            addr: format!("{node}:1"),
+        },
+    );
     add_disk(config, node, regions);
     up(config, node);
 }
 
 fn cluster(disks: &[u64], level: Level) -> Config {
     let mut config = Config::default();
-    run(&mut config, Command::Init { cluster: [1; 16], name: "test".into() });
+    run(
+        &mut config,
+        Command::Init {
+            cluster: [1; 16],
+            name: "test".into(),
+        },
+    );
     disks.iter().for_each(|regions| join(&mut config, *regions));
     raise(&mut config, level);
     config
@@ -63,7 +110,13 @@ fn raise(config: &mut Config, level: Level) {
 
 fn create(config: &mut Config, sizing: Sizing, spread: Option<&str>) -> Result<FsId, String> {
     let fs = FsId(config.next.fs);
-    let new = NewFs { name: fs.to_string(), uuid: [2; 16], copies: 2, sizing, spread: spread.map(String::from) };
+    let new = NewFs {
+        name: fs.to_string(),
+        uuid: [2; 16],
+        copies: 2,
+        sizing,
+        spread: spread.map(String::from),
+    };
     assert!(run(config, creation(config, &new)?));
     run(config, Command::FsFormatted { fs });
     Ok(fs)
@@ -78,7 +131,10 @@ fn pooled(disks: &[u64]) -> Config {
 fn racks(racks: &str, regions: u64) -> Config {
     let mut config = cluster(&vec![regions; racks.len()], Level::OWN);
     for (node, rack) in (1..).zip(racks.chars()) {
-        assert!(pool(&mut config, PoolCommand::Label(NodeId(node), "rack".into(), Some(rack.into()))));
+        assert!(pool(
+            &mut config,
+            PoolCommand::Label(NodeId(node), "rack".into(), Some(rack.into()))
+        ));
     }
     config
 }
@@ -100,7 +156,10 @@ fn promised(config: &Config) -> u64 {
 fn trim(config: &mut Config) {
     assert!(pool(
         config,
-        PoolCommand::Release { revision: config.revision(), mirrors: config.mirrors.keys().copied().collect() }
+        PoolCommand::Release {
+            revision: config.revision(),
+            mirrors: config.mirrors.keys().copied().collect()
+        }
     ));
 }
 
@@ -110,9 +169,18 @@ fn growth_and_trims_begin_no_epoch() {
         let mut config = cluster(&[64; 3], level);
         create(&mut config, Sizing::Pooled(None), None).unwrap();
         let (before, growth) = (config.clone(), growth(&config, FS).unwrap());
-        assert!(run(&mut config, growth.clone()) && !run(&mut config, growth), "a plan counts once");
+        assert!(
+            run(&mut config, growth.clone()) && !run(&mut config, growth),
+            "a plan counts once"
+        );
         trim(&mut config);
-        assert_eq!((config.mirrors.len(), config.revision().0 - before.revision().0), (1, 2));
+        assert_eq!(
+            (
+                config.mirrors.len(),
+                config.revision().0 - before.revision().0
+            ),
+            (1, 2)
+        );
         assert_eq!(config.epoch.0 - before.epoch.0, epochs);
     }
 }
@@ -120,7 +188,10 @@ fn growth_and_trims_begin_no_epoch() {
 #[test]
 fn one_node_hears_of_one_copy() {
     let refusal = create(&mut cluster(&[64], Level::OWN), Sizing::Pooled(None), None).unwrap_err();
-    assert!(refusal.contains("join") && refusal.ends_with("--copies 1"), "{refusal}");
+    assert!(
+        refusal.contains("join") && refusal.ends_with("--copies 1"),
+        "{refusal}"
+    );
 }
 
 #[test]
@@ -129,10 +200,20 @@ fn trims_leave_the_reserve() {
     create(&mut config, Sizing::Reserved(Some(40 * REGION)), None).unwrap();
     trim(&mut config);
     assert_eq!(config.size_of(FS) / REGION, 40);
-    assert!(pool(&mut config, PoolCommand::SetReserve(FS, 21 * REGION - 1)));
+    assert!(pool(
+        &mut config,
+        PoolCommand::SetReserve(FS, 21 * REGION - 1)
+    ));
     trim(&mut config);
-    assert!((21..25).contains(&(config.size_of(FS) / REGION)), "{}", config.size_of(FS));
-    assert!(!pool(&mut config, PoolCommand::SetReserve(FS, 41 * REGION)), "the limit stays");
+    assert!(
+        (21..25).contains(&(config.size_of(FS) / REGION)),
+        "{}",
+        config.size_of(FS)
+    );
+    assert!(
+        !pool(&mut config, PoolCommand::SetReserve(FS, 41 * REGION)),
+        "the limit stays"
+    );
     assert_eq!(fill(&mut config), 40);
 }
 
@@ -148,14 +229,28 @@ fn file_systems_get_all_promised_space() {
     for (disks, regions) in cases {
         let mut config = pooled(disks);
         assert_eq!((promised(&config), fill(&mut config)), (regions, regions));
-        assert!(config.mirrors.values().all(|mirror| mirror.blocks.is_power_of_two()));
-        assert!(config.mirrors.len() < 25 * disks.len(), "{} mirrors on {disks:?}", config.mirrors.len());
+        assert!(
+            config
+                .mirrors
+                .values()
+                .all(|mirror| mirror.blocks.is_power_of_two())
+        );
+        assert!(
+            config.mirrors.len() < 25 * disks.len(),
+            "{} mirrors on {disks:?}",
+            config.mirrors.len()
+        );
     }
 }
 
 #[test]
 fn new_mirrors_have_two_regions() {
-    assert!(pooled(&[32; 3]).mirrors.values().all(|mirror| u64::from(mirror.blocks) == 2 * REGION));
+    assert!(
+        pooled(&[32; 3])
+            .mirrors
+            .values()
+            .all(|mirror| u64::from(mirror.blocks) == 2 * REGION)
+    );
     let mut config = cluster(&[32; 3], Level::OWN);
     create(&mut config, Sizing::Pooled(Some(1)), None).unwrap();
     assert_eq!(fill(&mut config), 1, "the limit allows no more");
@@ -170,18 +265,36 @@ fn reservations_are_exact() {
         let rest = enlargement(&config, FS, None).unwrap();
         assert!(run(&mut config, rest) && config.size_of(FS) == 1500 * REGION);
     }
-    let refusal = create(&mut cluster(&[16; 2], Level::OWN), Sizing::Reserved(Some(17 * REGION)), None).unwrap_err();
-    assert!(refusal.contains("1088 MiB requested, 1024 MiB available"), "{refusal}");
+    let refusal = create(
+        &mut cluster(&[16; 2], Level::OWN),
+        Sizing::Reserved(Some(17 * REGION)),
+        None,
+    )
+    .unwrap_err();
+    assert!(
+        refusal.contains("1088 MiB requested, 1024 MiB available"),
+        "{refusal}"
+    );
 }
 
 #[test]
 fn promises_hold_while_nodes_are_down() {
-    let cases: [(&[u64], &[u32]); 4] = [(&[LARGE; 3], &[3]), (&[100; 2], &[2]), (&[500; 5], &[4, 5]), (&[900, 100, 700], &[3])];
+    let cases: [(&[u64], &[u32]); 4] = [
+        (&[LARGE; 3], &[3]),
+        (&[100; 2], &[2]),
+        (&[500; 5], &[4, 5]),
+        (&[900, 100, 700], &[3]),
+    ];
     for (disks, absent) in cases {
         let mut config = pooled(disks);
-        absent.iter().for_each(|node| down(&mut config, NodeId(*node)));
+        absent
+            .iter()
+            .for_each(|node| down(&mut config, NodeId(*node)));
         let (promised, delivered) = (promised(&config), fill(&mut config));
-        assert!(delivered >= promised && delivered <= promised + promised / 100, "{disks:?}: {delivered} of {promised}");
+        assert!(
+            delivered >= promised && delivered <= promised + promised / 100,
+            "{disks:?}: {delivered} of {promised}"
+        );
     }
 }
 
@@ -190,8 +303,16 @@ fn promises_hold_while_nodes_are_down() {
 fn a_fragmented_pool_drains_and_heals() {
     for seed in 0..40 {
         let (mut rng, mut config) = (Rng::new(seed), cluster(&[LARGE; 3], Level::OWN));
-        let all: Vec<FsId> = (0..4).map(|_| create(&mut config, Sizing::Pooled(None), None).unwrap()).collect();
-        let used = |config: &Config| all.iter().map(|fs| config.size_of(*fs) / REGION).sum::<u64>() * 100 / (3 * LARGE / 2);
+        let all: Vec<FsId> = (0..4)
+            .map(|_| create(&mut config, Sizing::Pooled(None), None).unwrap())
+            .collect();
+        let used = |config: &Config| {
+            all.iter()
+                .map(|fs| config.size_of(*fs) / REGION)
+                .sum::<u64>()
+                * 100
+                / (3 * LARGE / 2)
+        };
         for goal in [50, 20, 80, 30, 70, 40, 90, 60] {
             while used(&config) < goal && grow(&mut config, *rng.pick(&all).unwrap()) {}
             while used(&config) > goal {
@@ -235,8 +356,15 @@ fn growth_leaves_emptied_windows_alone() {
     for seed in 0..40 {
         let (mut rng, mut config) = (Rng::new(seed), pooled(&[200; 4]));
         fill(&mut config);
-        let mirrors = config.releasable(FS).into_iter().filter(|_| rng.percent(26)).collect();
-        let release = PoolCommand::Release { revision: config.revision(), mirrors };
+        let mirrors = config
+            .releasable(FS)
+            .into_iter()
+            .filter(|_| rng.percent(26))
+            .collect();
+        let release = PoolCommand::Release {
+            revision: config.revision(),
+            mirrors,
+        };
         pool(&mut config, release);
         config = mended(&config);
         lose(&mut config, NodeId(4));
@@ -248,7 +376,11 @@ fn growth_leaves_emptied_windows_alone() {
             super::foresight::finish_work(&mut config);
             fill(&mut config);
         }
-        assert!(config.lacking().count() <= expected, "seed {seed}: {} instead of {expected}", config.lacking().count());
+        assert!(
+            config.lacking().count() <= expected,
+            "seed {seed}: {} instead of {expected}",
+            config.lacking().count()
+        );
     }
 }
 
@@ -256,8 +388,19 @@ fn growth_leaves_emptied_windows_alone() {
 fn rebuilds_read_from_all_nodes() {
     let mut config = pooled(&[1000, 1001, 1002, 1003, 1004, 1005]);
     fill(&mut config);
-    let nodes = |mirror: &crate::config::MirrorInfo| VecSet::from_iter(mirror.members.iter().map(|copy| copy.disk));
-    assert_eq!(config.mirrors.values().map(nodes).collect::<VecSet<_>>().len(), 15, "every pair shares a mirror");
+    let nodes = |mirror: &crate::config::MirrorInfo| {
+        VecSet::from_iter(mirror.members.iter().map(|copy| copy.disk))
+    };
+    assert_eq!(
+        config
+            .mirrors
+            .values()
+            .map(nodes)
+            .collect::<VecSet<_>>()
+            .len(),
+        15,
+        "every pair shares a mirror"
+    );
 }
 
 #[test]
@@ -265,8 +408,17 @@ fn copies_lie_in_different_racks() {
     let mut config = racks("aabbc", 100);
     create(&mut config, Sizing::Pooled(None), Some("rack")).unwrap();
     assert_eq!((promised(&config), fill(&mut config)), (250, 250));
-    assert!(config.mirrors.values().all(|mirror| config.is_spread(mirror)));
-    assert!(create(&mut racks("aa", 100), Sizing::Pooled(None), Some("rack")).unwrap_err().contains("node label"));
+    assert!(
+        config
+            .mirrors
+            .values()
+            .all(|mirror| config.is_spread(mirror))
+    );
+    assert!(
+        create(&mut racks("aa", 100), Sizing::Pooled(None), Some("rack"))
+            .unwrap_err()
+            .contains("node label")
+    );
 }
 
 #[test]
@@ -275,10 +427,21 @@ fn a_later_spread_moves_the_copies() {
     create(&mut config, Sizing::Pooled(Some(100 * REGION)), None).unwrap();
     fill(&mut config);
     let spread = |key: &str| Command::Pool(PoolCommand::SetSpread(FS, Some(key.into())));
-    assert!(preview(&config, &spread("row")).is_err() && !preview(&config, &spread("rack")).unwrap().mirrors.is_empty());
+    assert!(
+        preview(&config, &spread("row")).is_err()
+            && !preview(&config, &spread("rack"))
+                .unwrap()
+                .mirrors
+                .is_empty()
+    );
     run(&mut config, spread("rack"));
     let config = balanced(&config);
-    assert!(config.mirrors.values().all(|mirror| config.is_spread(mirror) && mirror.members.len() == 2));
+    assert!(
+        config
+            .mirrors
+            .values()
+            .all(|mirror| config.is_spread(mirror) && mirror.members.len() == 2)
+    );
 }
 
 #[test]
@@ -289,16 +452,31 @@ fn writers_can_wait_for_moves() {
     pool(&mut config, PoolCommand::SetSpread(FS, Some("rack".into())));
     let moves = next_change(&config).unwrap();
     run(&mut config, moves);
-    assert!((1..=5).contains(&config.placement.moves.len()) && config.space_soon_for(FS) > config.space_for(FS));
+    assert!(
+        (1..=5).contains(&config.placement.moves.len())
+            && config.space_soon_for(FS) > config.space_for(FS)
+    );
 }
 
 #[test]
 fn too_few_racks_cost_no_copies() {
     let mut config = racks("aabbb", 14);
     create(&mut config, Sizing::Pooled(None), Some("rack")).unwrap();
-    (1..=2).for_each(|node| assert!(pool(&mut config, PoolCommand::Drain(Drainee::Node(NodeId(node)), true))));
+    (1..=2).for_each(|node| {
+        assert!(pool(
+            &mut config,
+            PoolCommand::Drain(Drainee::Node(NodeId(node)), true)
+        ))
+    });
     let mut config = mended(&config);
-    assert_eq!((promised(&config), fill(&mut config), config.lacking().count()), (21, 21, 0));
+    assert_eq!(
+        (
+            promised(&config),
+            fill(&mut config),
+            config.lacking().count()
+        ),
+        (21, 21, 0)
+    );
 }
 
 #[test]
@@ -308,18 +486,30 @@ fn no_drain_strands_an_earlier_one() {
         let mut config = pooled(&[100; 3]);
         trim(&mut config);
         run(&mut config, drain(first));
-        assert!(preview(&config, &drain(second)).is_err(), "n{first}, then n{second}");
+        assert!(
+            preview(&config, &drain(second)).is_err(),
+            "n{first}, then n{second}"
+        );
     }
 }
 
 #[test]
 fn a_drain_outlives_its_target() {
     let mut config = pooled(&[100; 4]);
-    pool(&mut config, PoolCommand::Drain(Drainee::Node(NodeId(2)), true));
+    pool(
+        &mut config,
+        PoolCommand::Drain(Drainee::Node(NodeId(2)), true),
+    );
     let change = next_change(&config).unwrap();
     run(&mut config, change);
-    let mut copies = config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
-    let (mirror, target) = copies.find(|(_, copy)| copy.state != MemberState::InSync).map(|(id, copy)| (id, copy.disk)).unwrap();
+    let mut copies = config
+        .mirrors
+        .iter()
+        .flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
+    let (mirror, target) = copies
+        .find(|(_, copy)| copy.state != MemberState::InSync)
+        .map(|(id, copy)| (id, copy.disk))
+        .unwrap();
     down(&mut config, NodeId(target.0));
     let end = mended(&config);
     assert!(end.is_complete(&end.mirrors[&mirror]) && end.mirrors[&mirror].members.len() == 2);
@@ -330,27 +520,79 @@ fn the_log_refuses_unsafe_steps() {
     let mut config = pooled(&[20; 3]);
     let (mirror, revision) = (MirrorId(1), config.revision());
     let (first, free) = (config.mirrors[&mirror].members[0].disk, 0);
-    let other = (1..=3).map(DiskId).find(|disk| config.can_take(*disk, mirror)).unwrap();
-    let taken = config.mirrors.values().flat_map(|mirror| &mirror.members).find(|copy| copy.disk == other).unwrap().base;
-    let add = |disk, base| Step::AddCopy { mirror, disk, base, from: None };
-    for step in
-        [Step::DropCopy(mirror, first), add(first, free), add(other, taken), add(other, 20 * REGION), add(other, u64::MAX)]
-    {
-        assert!(!pool(&mut config, PoolCommand::Steps(revision, vec![step.clone()])), "{step:?}");
+    let other = (1..=3)
+        .map(DiskId)
+        .find(|disk| config.can_take(*disk, mirror))
+        .unwrap();
+    let taken = config
+        .mirrors
+        .values()
+        .flat_map(|mirror| &mirror.members)
+        .find(|copy| copy.disk == other)
+        .unwrap()
+        .base;
+    let add = |disk, base| Step::AddCopy {
+        mirror,
+        disk,
+        base,
+        from: None,
+    };
+    for step in [
+        Step::DropCopy(mirror, first),
+        add(first, free),
+        add(other, taken),
+        add(other, 20 * REGION),
+        add(other, u64::MAX),
+    ] {
+        assert!(
+            !pool(
+                &mut config,
+                PoolCommand::Steps(revision, vec![step.clone()])
+            ),
+            "{step:?}"
+        );
     }
-    assert!(!pool(&mut config, PoolCommand::Steps(revision, vec![add(other, free), Step::DropCopy(mirror, first)])));
-    assert!(pool(&mut config, PoolCommand::Steps(revision, vec![add(other, free)])));
-    assert!(!pool(&mut config, PoolCommand::Steps(revision, vec![Step::DropCopy(mirror, other)])), "the plan is outdated");
+    assert!(!pool(
+        &mut config,
+        PoolCommand::Steps(
+            revision,
+            vec![add(other, free), Step::DropCopy(mirror, first)]
+        )
+    ));
+    assert!(pool(
+        &mut config,
+        PoolCommand::Steps(revision, vec![add(other, free)])
+    ));
+    assert!(
+        !pool(
+            &mut config,
+            PoolCommand::Steps(revision, vec![Step::DropCopy(mirror, other)])
+        ),
+        "the plan is outdated"
+    );
 }
 
 fn sync_some(config: &mut Config, rng: &mut Rng) {
-    let sourced = config.mirrors.iter().filter(|(_, mirror)| mirror.members.iter().any(|copy| config.is_current(copy)));
-    let copies = sourced.flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk)));
-    run(config, Command::MembersSynced { copies: copies.filter(|_| rng.percent(80)).collect(), epoch: config.epoch });
+    let sourced = config
+        .mirrors
+        .iter()
+        .filter(|(_, mirror)| mirror.members.iter().any(|copy| config.is_current(copy)));
+    let copies =
+        sourced.flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk)));
+    run(
+        config,
+        Command::MembersSynced {
+            copies: copies.filter(|_| rng.percent(80)).collect(),
+            epoch: config.epoch,
+        },
+    );
 }
 
 fn disturb(config: &mut Config, rng: &mut Rng) {
-    let (node, disk) = (NodeId(rng.range(1..7) as u32), DiskId(rng.range(1..10) as u32));
+    let (node, disk) = (
+        NodeId(rng.range(1..7) as u32),
+        DiskId(rng.range(1..10) as u32),
+    );
     let rack = Some(rng.below(3).to_string());
     match rng.below(30) {
         0 if config.next.node < 7 => join(config, rng.range(10..90)),
@@ -358,17 +600,52 @@ fn disturb(config: &mut Config, rng: &mut Rng) {
         2..=6 => up(config, node),
         7 | 8 => drop(grow(config, FS)),
         9 => drop(pool(config, PoolCommand::SetCopies(FS, rng.below(4) as u8))),
-        10 => drop(run(config, Command::NodeLeave { node, leave: rng.percent(30) })),
-        11 => drop(run(config, Command::NodeRemove { node, accept_loss: false })),
-        12 => drop(pool(config, PoolCommand::Drain(Drainee::Disk(disk), rng.percent(40)))),
+        10 => drop(run(
+            config,
+            Command::NodeLeave {
+                node,
+                leave: rng.percent(30),
+            },
+        )),
+        11 => drop(run(
+            config,
+            Command::NodeRemove {
+                node,
+                accept_loss: false,
+            },
+        )),
+        12 => drop(pool(
+            config,
+            PoolCommand::Drain(Drainee::Disk(disk), rng.percent(40)),
+        )),
         13 => add_disk(config, node, rng.range(5..60)),
-        14 => drop(run(config, if rng.percent(30) { Command::DiskMissing { disk } } else { Command::DiskFound { disk } })),
+        14 => drop(run(
+            config,
+            if rng.percent(30) {
+                Command::DiskMissing { disk }
+            } else {
+                Command::DiskFound { disk }
+            },
+        )),
         15 => drop(run(config, Command::DiskAdopt { disk, node })),
         16 | 17 => drop(pool(config, PoolCommand::Label(node, "rack".into(), rack))),
-        18 => drop(pool(config, PoolCommand::SetSpread(FS, rng.percent(70).then(|| "rack".into())))),
-        19 => drop(run(config, Command::DiskLeave { disk, leave: rng.percent(30) })),
+        18 => drop(pool(
+            config,
+            PoolCommand::SetSpread(FS, rng.percent(70).then(|| "rack".into())),
+        )),
+        19 => drop(run(
+            config,
+            Command::DiskLeave {
+                disk,
+                leave: rng.percent(30),
+            },
+        )),
         20..=24 => sync_some(config, rng),
-        _ => config.disks.values_mut().filter(|disk| !disk.is_out()).for_each(|disk| disk.waste.clear()),
+        _ => config
+            .disks
+            .values_mut()
+            .filter(|disk| !disk.is_out())
+            .for_each(|disk| disk.waste.clear()),
     }
 }
 
@@ -376,7 +653,14 @@ fn disturb(config: &mut Config, rng: &mut Rng) {
 #[test]
 fn plans_are_safe_and_end() {
     for seed in 0..std::env::var("PULSAR_SEEDS").map_or(300, |seeds| seeds.parse().unwrap()) {
-        let (mut rng, level) = (Rng::new(seed), if seed % 2 == 0 { Level::OWN } else { Level::SHRINKING });
+        let (mut rng, level) = (
+            Rng::new(seed),
+            if seed % 2 == 0 {
+                Level::OWN
+            } else {
+                Level::SHRINKING
+            },
+        );
         let mut config = cluster(&[60, 90, 50], level);
         create(&mut config, Sizing::Pooled(None), None).unwrap();
         for round in 0..200 {
@@ -391,14 +675,33 @@ fn plans_are_safe_and_end() {
         let mut rounds = 0;
         loop {
             (0..8).for_each(|_| sync_some(&mut config, &mut rng));
-            config.disks.values_mut().filter(|disk| !disk.is_out()).for_each(|disk| disk.waste.clear());
-            let Some(change) = next_change(&config) else { break };
+            config
+                .disks
+                .values_mut()
+                .filter(|disk| !disk.is_out())
+                .for_each(|disk| disk.waste.clear());
+            let Some(change) = next_change(&config) else {
+                break;
+            };
             rounds += 1;
-            assert!(run(&mut config, change.clone()) && rounds < 300, "seed {seed} never rests: {change:?}");
+            assert!(
+                run(&mut config, change.clone()) && rounds < 300,
+                "seed {seed} never rests: {change:?}"
+            );
         }
-        for mirror in config.mirrors.values().filter(|mirror| config.is_complete(mirror)) {
-            let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync && config.stays(copy.disk));
-            assert!(config.is_planned() && current.count() <= config.wanted(mirror) + 1, "seed {seed}: {mirror:?}");
+        for mirror in config
+            .mirrors
+            .values()
+            .filter(|mirror| config.is_complete(mirror))
+        {
+            let current = mirror
+                .members
+                .iter()
+                .filter(|copy| copy.state == MemberState::InSync && config.stays(copy.disk));
+            assert!(
+                config.is_planned() && current.count() <= config.wanted(mirror) + 1,
+                "seed {seed}: {mirror:?}"
+            );
         }
     }
 }
@@ -413,7 +716,10 @@ fn mirror_numbers_stay_below_the_slots() {
         config.next.mirror = (1 << 24) - 1;
         assert!(!grow(&mut config, FS));
         assert_eq!(config.space_for(FS), 0, "`df` must promise nothing");
-        for refusal in [create(&mut config, Sizing::Pooled(None), None).err(), enlargement(&config, reserved, None).err()] {
+        for refusal in [
+            create(&mut config, Sizing::Pooled(None), None).err(),
+            enlargement(&config, reserved, None).err(),
+        ] {
             assert!(refusal.is_some_and(|why| why.contains("numbers")));
         }
     }

@@ -25,15 +25,16 @@ pub trait Clock: Send + Sync + 'static {
 const COMPARED: u64 = 1_000_000;
 /// Smaller steps, in nanoseconds, are corrections of the wall clock.
 const STEP_MIN: i64 = 50_000_000;
-/// The maximum number of nanoseconds that one step can add, since people may set the wall clock to anything. It is longer than
-/// any lease.
+/// The maximum number of nanoseconds that one step can add, since people may set the wall clock to
+/// anything. It is longer than any lease.
 const STEP_MAX: i64 = 10_000_000_000;
 
-/// Reads CLOCK_BOOTTIME. Unlike CLOCK_MONOTONIC, it includes the time while the machine was suspended and the other nodes kept
-/// running.
+/// Reads CLOCK_BOOTTIME. Unlike CLOCK_MONOTONIC, it includes the time while the machine was
+/// suspended and the other nodes kept running.
 ///
-/// CLOCK_BOOTTIME stops while a virtual machine is paused. When the machine resumes and its wall clock is set, the wall clock
-/// steps forward. This clock then makes the same step, so that a lease that has expired for the others has expired here as well.
+/// CLOCK_BOOTTIME stops while a virtual machine is paused. When the machine resumes and its wall
+/// clock is set, the wall clock steps forward. This clock then makes the same step, so that a lease
+/// that has expired for the others has expired here as well.
 #[derive(Debug, Default)]
 pub struct BootClock {
     compared: AtomicU64,
@@ -52,13 +53,21 @@ impl Wall {
     /// Returns the time that has passed while CLOCK_BOOTTIME was stopped.
     fn step(&mut self, boot: u64, wall: u64) -> u64 {
         let ahead = wall.cast_signed().wrapping_sub(boot.cast_signed());
-        let step = self.ahead.replace(ahead).map_or(0, |before| ahead.saturating_sub(before));
-        if step < STEP_MIN { 0 } else { step.min(STEP_MAX).cast_unsigned() }
+        let step = self
+            .ahead
+            .replace(ahead)
+            .map_or(0, |before| ahead.saturating_sub(before));
+        if step < STEP_MIN {
+            0
+        } else {
+            step.min(STEP_MAX).cast_unsigned()
+        }
     }
 }
 
 fn read(clock: nix::time::ClockId) -> u64 {
-    // Every Linux that runs this program has both clocks. A stopped clock would keep a lease valid forever.
+    // Every Linux that runs this program has both clocks. A stopped clock would keep a lease valid
+    // forever.
     let Ok(time) = nix::time::clock_gettime(clock) else {
         panic!("this system has no clock {clock:?}");
     };
@@ -68,11 +77,20 @@ fn read(clock: nix::time::ClockId) -> u64 {
 
 /// Waits for a timer of the kernel. tokio's own timers round up to whole milliseconds.
 async fn sleep_exactly(time: Duration) -> std::io::Result<()> {
-    let timer = TimerFd::new(ClockId::CLOCK_BOOTTIME, TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC)?;
+    let timer = TimerFd::new(
+        ClockId::CLOCK_BOOTTIME,
+        TimerFlags::TFD_NONBLOCK | TimerFlags::TFD_CLOEXEC,
+    )?;
     // A time of zero would stop the timer.
-    timer.set(Expiration::OneShot(time.max(Duration::from_nanos(1)).into()), TimerSetTimeFlags::empty())?;
-    // The timer becomes readable as a pipe does, and only a pipe joins the runtime without `unsafe`.
-    pipe::Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?.readable().await
+    timer.set(
+        Expiration::OneShot(time.max(Duration::from_nanos(1)).into()),
+        TimerSetTimeFlags::empty(),
+    )?;
+    // The timer becomes readable as a pipe does, and only a pipe joins the runtime without
+    // `unsafe`.
+    pipe::Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?
+        .readable()
+        .await
 }
 
 impl Clock for BootClock {
@@ -95,7 +113,10 @@ impl Clock for BootClock {
             if read(nix::time::ClockId::CLOCK_BOOTTIME) - boot < COMPARED {
                 let unseen = last.step(boot, wall);
                 if unseen > 0 {
-                    tracing::warn!("the wall clock jumped by {} ms, as if this machine had been suspended", unseen / 1_000_000);
+                    tracing::warn!(
+                        "the wall clock jumped by {} ms, as if this machine had been suspended",
+                        unseen / 1_000_000
+                    );
                     self.unseen.fetch_add(unseen, Ordering::AcqRel);
                 }
                 self.compared.store(boot, Ordering::Relaxed);
@@ -114,7 +135,9 @@ impl Clock for SimClock {
 /// Seconds since 1970, for expiry of join tokens. It may jump.
 #[allow(clippy::disallowed_methods)]
 pub fn unix_seconds() -> u64 {
-    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |d| d.as_secs())
+    std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .map_or(0, |d| d.as_secs())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Meters: how often something happened, how many bytes it moved, and how long it took.
 //!
-//! Each layer declares its meters with [`meters!`](crate::meters). They are statics, so they count for the whole process, which is
-//! one node except in the simulator. `pulsar top` shows them.
+//! Each layer declares its meters with [`meters!`](crate::meters). They are statics, so they count
+//! for the whole process, which is one node except in the simulator. `pulsar top` shows them.
 
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -30,7 +30,11 @@ pub struct Meter {
 fn clock() -> u64 {
     static START: OnceLock<Instant> = OnceLock::new();
     let now = Instant::now();
-    u64::try_from(now.saturating_duration_since(*START.get_or_init(|| now)).as_nanos()).unwrap_or(u64::MAX)
+    u64::try_from(
+        now.saturating_duration_since(*START.get_or_init(|| now))
+            .as_nanos(),
+    )
+    .unwrap_or(u64::MAX)
 }
 
 impl Meter {
@@ -66,14 +70,19 @@ impl Meter {
     }
 
     fn ended(&self, took: Duration) {
-        self.nanos.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.nanos.fetch_add(
+            u64::try_from(took.as_nanos()).unwrap_or(u64::MAX),
+            Ordering::Relaxed,
+        );
         self.times[range(took)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// The counts since the process started. The time includes operations in flight.
     pub fn read(&self) -> Reading {
         let running = self.running.load(Ordering::Relaxed);
-        let under_way = running.saturating_mul(clock()).saturating_sub(self.began.load(Ordering::Relaxed));
+        let under_way = running
+            .saturating_mul(clock())
+            .saturating_sub(self.began.load(Ordering::Relaxed));
         let ended_nanos = self.nanos.load(Ordering::Relaxed);
         Reading {
             layer: self.layer.into(),
@@ -81,7 +90,11 @@ impl Meter {
             bytes: self.bytes.load(Ordering::Relaxed),
             nanos: ended_nanos.saturating_add(under_way),
             ended_nanos,
-            times: self.times.iter().map(|t| t.load(Ordering::Relaxed)).collect(),
+            times: self
+                .times
+                .iter()
+                .map(|t| t.load(Ordering::Relaxed))
+                .collect(),
         }
     }
 }
@@ -97,13 +110,16 @@ impl Drop for Running {
     fn drop(&mut self) {
         self.meter.running.fetch_sub(1, Ordering::Relaxed);
         self.meter.began.fetch_sub(self.since, Ordering::Relaxed);
-        self.meter.ended(Duration::from_nanos(clock().saturating_sub(self.since)));
+        self.meter
+            .ended(Duration::from_nanos(clock().saturating_sub(self.since)));
     }
 }
 
 /// The bucket that a duration belongs to. Bucket `i` ends before `end(i)`.
 fn range(took: Duration) -> usize {
-    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).clamp(1, 1 << 60);
+    let micros = u64::try_from(took.as_micros())
+        .unwrap_or(u64::MAX)
+        .clamp(1, 1 << 60);
     let power = micros.ilog2();
     // The two bits after the highest one divide each power of two.
     let quarter = (micros << 2 >> power) & 3;
@@ -138,7 +154,11 @@ impl Reading {
     /// The increase since an earlier reading of the same meter.
     #[must_use]
     pub fn since(&self, earlier: &Reading) -> Reading {
-        let times = self.times.iter().enumerate().map(|(i, t)| t.saturating_sub(earlier.times.get(i).copied().unwrap_or(0)));
+        let times = self
+            .times
+            .iter()
+            .enumerate()
+            .map(|(i, t)| t.saturating_sub(earlier.times.get(i).copied().unwrap_or(0)));
         Reading {
             layer: self.layer.clone(),
             name: self.name.clone(),
@@ -156,10 +176,14 @@ impl Reading {
 
     /// The number of operations that took less than `micros`. It is exact for powers of two.
     pub fn faster_than(&self, micros: u32) -> u64 {
-        self.times.iter().take(range(Duration::from_micros(micros.into()))).sum()
+        self.times
+            .iter()
+            .take(range(Duration::from_micros(micros.into())))
+            .sum()
     }
 
-    /// The latency quantile for this share (0.99: the 99th percentile), in milliseconds. It overestimates by at most a quarter.
+    /// The latency quantile for this share (0.99: the 99th percentile), in milliseconds. It
+    /// overestimates by at most a quarter.
     pub fn within_ms(&self, share: f64) -> f64 {
         let wanted = (self.count() as f64 * share).ceil().max(1.0) as u64;
         let mut counted = 0;
@@ -209,10 +233,24 @@ mod tests {
         took(90);
         METER.moved(4096);
         let grown = METER.read().since(&before);
-        assert_eq!((grown.count(), grown.bytes, grown.nanos), (100, 4096, 278_000_000));
-        assert!((1.0..1.3).contains(&grown.within_ms(0.5)), "{}", grown.within_ms(0.5));
-        assert!((90.0..113.0).contains(&grown.within_ms(0.99)), "{}", grown.within_ms(0.99));
-        assert_eq!([512, 1024, 131_072].map(|micros| grown.faster_than(micros)), [0, 98, 100]);
+        assert_eq!(
+            (grown.count(), grown.bytes, grown.nanos),
+            (100, 4096, 278_000_000)
+        );
+        assert!(
+            (1.0..1.3).contains(&grown.within_ms(0.5)),
+            "{}",
+            grown.within_ms(0.5)
+        );
+        assert!(
+            (90.0..113.0).contains(&grown.within_ms(0.99)),
+            "{}",
+            grown.within_ms(0.99)
+        );
+        assert_eq!(
+            [512, 1024, 131_072].map(|micros| grown.faster_than(micros)),
+            [0, 98, 100]
+        );
         assert_eq!(Reading::default().within_ms(0.5), 0.0);
     }
 }

@@ -22,14 +22,32 @@ pub fn config() -> Config {
 
 /// Follows the references within a decoded configuration.
 pub fn inspect(config: &Config) {
-    let _ = (MemberList::from(config), config.lacking().count(), config.only_on(|disk| config.serves(disk)));
-    config.up().into_iter().for_each(|node| _ = config.has_copies(node));
+    let _ = (
+        MemberList::from(config),
+        config.lacking().count(),
+        config.only_on(|disk| config.serves(disk)),
+    );
+    config
+        .up()
+        .into_iter()
+        .for_each(|node| _ = config.has_copies(node));
 }
 
 fn stream_sample(channel: Channel) -> Vec<u8> {
-    let hello = Hello { channel, node: NodeId(1), incarnation: Incarnation(1), number: 1 };
-    let chunks =
-        frame::encode(channel, Message { head: "head".into(), parts: vec!["part".into(); 2] }).expect("the message is small");
+    let hello = Hello {
+        channel,
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+        number: 1,
+    };
+    let chunks = frame::encode(
+        channel,
+        Message {
+            head: "head".into(),
+            parts: vec!["part".into(); 2],
+        },
+    )
+    .expect("the message is small");
     [hello.encode().to_vec(), chunks.concat()].concat()
 }
 
@@ -37,7 +55,9 @@ fn stream(bytes: &[u8]) -> Option<()> {
     let mut rest = bytes;
     let mut chunks = vec![ready(Hello::read(&mut rest)).ok()?.encode()];
     while let Some(message) = ready(frame::read(Channel::Call, &mut rest)).ok()? {
-        chunks.extend(frame::encode(Channel::Call, message).expect("both directions have the same limits"));
+        chunks.extend(
+            frame::encode(Channel::Call, message).expect("both directions have the same limits"),
+        );
     }
     assert_eq!(chunks.concat(), bytes);
     Some(())

@@ -1,4 +1,5 @@
-//! Runs tables of decoders on arbitrary bytes. Each crate keeps its table in a module named `decoders`.
+//! Runs tables of decoders on arbitrary bytes. Each crate keeps its table in a module named
+//! `decoders`.
 //!
 //! Unit tests call [`check`]. The targets in `tests/fuzz` call [`seed`] and [`run`].
 
@@ -20,9 +21,18 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// `decode` corrects the input's checksum, decodes the input, and uses the result. It returns `None` if the decoder refuses.
-    pub fn new(name: &'static str, decode: fn(&[u8]) -> Option<()>, samples: impl IntoIterator<Item: Into<Vec<u8>>>) -> Self {
-        Decoder { name, decode, samples: samples.into_iter().map(Into::into).collect() }
+    /// `decode` corrects the input's checksum, decodes the input, and uses the result. It returns
+    /// `None` if the decoder refuses.
+    pub fn new(
+        name: &'static str,
+        decode: fn(&[u8]) -> Option<()>,
+        samples: impl IntoIterator<Item: Into<Vec<u8>>>,
+    ) -> Self {
+        Decoder {
+            name,
+            decode,
+            samples: samples.into_iter().map(Into::into).collect(),
+        }
     }
 }
 
@@ -38,23 +48,40 @@ pub fn seed(decoders: &[Decoder], corpus: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(corpus)?;
     for (pick, decoder) in (0u8..).zip(decoders) {
         for (number, sample) in decoder.samples.iter().enumerate() {
-            std::fs::write(corpus.join(format!("{}-{number}", decoder.name)), [&[pick], &sample[..]].concat())?;
+            std::fs::write(
+                corpus.join(format!("{}-{number}", decoder.name)),
+                [&[pick], &sample[..]].concat(),
+            )?;
         }
     }
     Ok(())
 }
 
-/// Asserts that each decoder accepts its samples, and survives the same mutations of them in every run.
+/// Asserts that each decoder accepts its samples, and survives the same mutations of them in every
+/// run.
 pub fn check(decoders: &[Decoder]) {
-    for Decoder { name, decode, samples } in decoders {
+    for Decoder {
+        name,
+        decode,
+        samples,
+    } in decoders
+    {
         assert!(!samples.is_empty(), "{name} has no sample");
         for sample in samples {
-            assert!(decode(sample).is_some(), "{name} refuses its sample {}", hex(sample));
+            assert!(
+                decode(sample).is_some(),
+                "{name} refuses its sample {}",
+                hex(sample)
+            );
         }
         let mut rng = Prng::new(1);
         for mut input in samples.iter().cycle().take(ROUNDS).cloned() {
             (0..=rng.below(3)).for_each(|_| mutate(&mut input, &mut rng));
-            assert!(std::panic::catch_unwind(|| decode(&input)).is_ok(), "{name} panics on {}", hex(&input));
+            assert!(
+                std::panic::catch_unwind(|| decode(&input)).is_ok(),
+                "{name} panics on {}",
+                hex(&input)
+            );
         }
     }
 }
@@ -64,7 +91,11 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Prng) {
         return;
     }
     // Blocks keep their counts and lengths near the start.
-    let reach = if rng.one_in(2) { bytes.len().min(256) } else { bytes.len() };
+    let reach = if rng.one_in(2) {
+        bytes.len().min(256)
+    } else {
+        bytes.len()
+    };
     let at = rng.below(reach as u64) as usize;
     let word = at..bytes.len().min(at + (1 << rng.below(4)));
     match rng.below(8) {
@@ -88,11 +119,15 @@ pub fn encode(value: &impl Serialize) -> Vec<u8> {
 pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let value = postcard::from_bytes(bytes).ok()?;
     let encoded = encode(&value);
-    assert_eq!(postcard::from_bytes(&encoded).map(|again: T| encode(&again)), Ok(encoded));
+    assert_eq!(
+        postcard::from_bytes(&encoded).map(|again: T| encode(&again)),
+        Ok(encoded)
+    );
     Some(value)
 }
 
-/// Builds a value in which every number and length is 1. Such a sample needs no change when its type gains a field.
+/// Builds a value in which every number and length is 1. Such a sample needs no change when its
+/// type gains a field.
 pub fn ones<T: DeserializeOwned>() -> T {
     variant(1).expect("the type accepts ones")
 }

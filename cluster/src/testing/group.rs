@@ -1,7 +1,9 @@
 //! A scripted cluster, which replaces membership in tests of the layers above it.
 
 use super::{Rng, SimClock, SimEndpoint, SimNet};
-use crate::config::{Applied, Command, Config, DiskInfo, FsInfo, Member, MemberState, MirrorInfo, NodeInfo};
+use crate::config::{
+    Applied, Command, Config, DiskInfo, FsInfo, Member, MemberState, MirrorInfo, NodeInfo,
+};
 use crate::ids::{DiskId, Epoch, FsId, Incarnation, MirrorId, NodeId};
 use crate::node::{Cluster, Layer, ProposeError, View};
 use crate::time::Instant;
@@ -13,11 +15,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A configuration for tests, at epoch 1. Nodes 1 to `nodes` are up with incarnation 1, vote, and have one disk each, with
-/// the node's number. The file system `fs` has one mirror per node: mirror i has its copies on the disks i, i+1, … .
+/// A configuration for tests, at epoch 1. Nodes 1 to `nodes` are up with incarnation 1, vote, and
+/// have one disk each, with the node's number. The file system `fs` has one mirror per node: mirror
+/// i has its copies on the disks i, i+1, … .
 #[must_use]
 pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
-    let mut config = Config { name: "sim".into(), epoch: Epoch(1), cluster: [7; 16], ..Config::default() };
+    let mut config = Config {
+        name: "sim".into(),
+        epoch: Epoch(1),
+        cluster: [7; 16],
+        ..Config::default()
+    };
     for n in 1..=nodes {
         let info = NodeInfo {
             name: format!("n{n}"),
@@ -30,8 +38,12 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
             ..NodeInfo::default()
         };
         config.nodes.insert(NodeId(n), info);
-        let disk =
-            DiskInfo { node: NodeId(n), uuid: [n as u8; 16], blocks: u64::from(mirror_blocks * copies), ..DiskInfo::default() };
+        let disk = DiskInfo {
+            node: NodeId(n),
+            uuid: [n as u8; 16],
+            blocks: u64::from(mirror_blocks * copies),
+            ..DiskInfo::default()
+        };
         config.disks.insert(DiskId(n), disk);
     }
     for m in 1..=nodes {
@@ -42,7 +54,14 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
                 state: MemberState::InSync,
             })
             .collect();
-        config.mirrors.insert(MirrorId(m), MirrorInfo { fs: FsId(1), blocks: mirror_blocks, members });
+        config.mirrors.insert(
+            MirrorId(m),
+            MirrorInfo {
+                fs: FsId(1),
+                blocks: mirror_blocks,
+                members,
+            },
+        );
     }
     let fs = FsInfo {
         name: "fs".into(),
@@ -59,8 +78,9 @@ pub fn test_config(nodes: u32, copies: u32, mirror_blocks: u32) -> Config {
     config
 }
 
-/// A scripted cluster, which replaces membership in tests of the layers above it. The test decides which nodes are up. All
-/// nodes share the configuration at once, without Raft. Clones are the same group.
+/// A scripted cluster, which replaces membership in tests of the layers above it. The test decides
+/// which nodes are up. All nodes share the configuration at once, without Raft. Clones are the same
+/// group.
 #[derive(Clone)]
 pub struct FixedGroup {
     net: SimNet,
@@ -103,7 +123,10 @@ impl FixedGroup {
             members: VecMap::new(),
             recovered: Layer::None,
         };
-        FixedGroup { net: net.clone(), state: Arc::new(Mutex::new(state)) }
+        FixedGroup {
+            net: net.clone(),
+            state: Arc::new(Mutex::new(state)),
+        }
     }
 
     /// The simulated network that connects the group.
@@ -143,20 +166,40 @@ impl FixedGroup {
         self.state.lock().recovered
     }
 
-    /// Starts or restarts a node that is up in the configuration, with the incarnation there. The epoch recovers only as far
-    /// as every started node has reported, so a test must start all nodes first.
+    /// Starts or restarts a node that is up in the configuration, with the incarnation there. The
+    /// epoch recovers only as far as every started node has reported, so a test must start all
+    /// nodes first.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Arc<FixedCluster> {
         let mut state = self.state.lock();
-        let incarnation = state.config.nodes.get(&node).map(|n| n.incarnation).unwrap_or_default();
+        let incarnation = state
+            .config
+            .nodes
+            .get(&node)
+            .map(|n| n.incarnation)
+            .unwrap_or_default();
         let config = Arc::new(state.config.clone());
         let member = state.config.nodes.get(&node).is_some_and(|n| n.up);
         let recovered = state.recovered;
-        let (sender, view) = watch::channel(Arc::new(View { me: node, config, recovered, member }));
+        let (sender, view) = watch::channel(Arc::new(View {
+            me: node,
+            config,
+            recovered,
+            member,
+        }));
         let lease = Arc::new(Mutex::new(None));
         let adopted = state.config.epoch;
         // A new node does not undo the epoch's recovery progress. `up` starts a new epoch for it.
-        state.members.insert(node, MemberNode { process: incarnation, incarnation, view: sender, adopted, finished: recovered });
+        state.members.insert(
+            node,
+            MemberNode {
+                process: incarnation,
+                incarnation,
+                view: sender,
+                adopted,
+                finished: recovered,
+            },
+        );
         state.raise();
         drop(state);
         Arc::new(FixedCluster {
@@ -196,16 +239,23 @@ impl FixedGroup {
         applied
     }
 
-    /// Kills a node's process and notifies the others with a new epoch. This is the simplest form of a crash. To test what
-    /// happens before the new epoch, call `net().kill(node)` first.
+    /// Kills a node's process and notifies the others with a new epoch. This is the simplest form
+    /// of a crash. To test what happens before the new epoch, call `net().kill(node)` first.
     pub fn down(&self, node: NodeId) {
         self.net.kill(node);
         let incarnation = {
             let mut state = self.state.lock();
             state.members.remove(&node);
-            state.config.nodes.get(&node).map(|n| n.incarnation).unwrap_or_default()
+            state
+                .config
+                .nodes
+                .get(&node)
+                .map(|n| n.incarnation)
+                .unwrap_or_default()
         };
-        self.apply(&Command::NodesDown { nodes: vec![(node, incarnation)] });
+        self.apply(&Command::NodesDown {
+            nodes: vec![(node, incarnation)],
+        });
     }
 
     /// Kills all processes at once, without a new epoch.
@@ -224,11 +274,21 @@ impl FixedGroup {
     /// Restarts a node with a higher incarnation, in a new epoch.
     #[must_use]
     pub fn up(&self, node: NodeId) -> Arc<FixedCluster> {
-        let known = self.state.lock().config.nodes.get(&node).map(|n| (n.incarnation, n.addr.clone()));
+        let known = self
+            .state
+            .lock()
+            .config
+            .nodes
+            .get(&node)
+            .map(|n| (n.incarnation, n.addr.clone()));
         let (incarnation, addr) = known.unwrap_or_default();
         // Add the node to the group first, so that the new epoch waits for it.
         let mut state = self.state.lock();
-        let command = Command::NodeUp { node, incarnation: Incarnation(incarnation.0 + 1), addr };
+        let command = Command::NodeUp {
+            node,
+            incarnation: Incarnation(incarnation.0 + 1),
+            addr,
+        };
         let _ = state.config.apply(&command);
         drop(state);
         let cluster = self.node(node);
@@ -238,7 +298,9 @@ impl FixedGroup {
 
     /// Declares a node dead, although its process lives.
     pub fn declare_dead(&self, node: NodeId) {
-        self.apply(&Command::NodesDown { nodes: vec![(node, self.config().life_of(node).1)] });
+        self.apply(&Command::NodesDown {
+            nodes: vec![(node, self.config().life_of(node).1)],
+        });
     }
 
     /// Lets the process of such a node back in, as a new incarnation.
@@ -248,7 +310,11 @@ impl FixedGroup {
         if let Some(member) = self.state.lock().members.get_mut(&node) {
             member.incarnation = incarnation;
         }
-        self.apply(&Command::NodeUp { node, incarnation, addr: config.nodes[&node].addr.clone() });
+        self.apply(&Command::NodeUp {
+            node,
+            incarnation,
+            addr: config.nodes[&node].addr.clone(),
+        });
     }
 
     fn new_epoch(&self) {
@@ -296,9 +362,18 @@ impl GroupState {
             if member.adopted != self.config.epoch || self.lagging == Some(*node) {
                 continue;
             }
-            let is_member = self.config.nodes.get(node).is_some_and(|n| n.up && n.incarnation == member.incarnation);
+            let is_member = self
+                .config
+                .nodes
+                .get(node)
+                .is_some_and(|n| n.up && n.incarnation == member.incarnation);
             let recovered = self.recovered;
-            let view = View { me: *node, config: Arc::clone(&config), recovered, member: is_member };
+            let view = View {
+                me: *node,
+                config: Arc::clone(&config),
+                recovered,
+                member: is_member,
+            };
             member.view.send_if_modified(|old| {
                 let changed = **old != view;
                 if changed {
@@ -311,7 +386,11 @@ impl GroupState {
 
     /// Raises `recovered` to the last layer that all members have finished.
     fn raise(&mut self) {
-        if self.members.values().any(|m| m.adopted != self.config.epoch) {
+        if self
+            .members
+            .values()
+            .any(|m| m.adopted != self.config.epoch)
+        {
             return;
         }
         let mut reached = self.recovered;
@@ -331,7 +410,9 @@ impl GroupState {
         if reached != self.recovered && !self.members.is_empty() {
             self.recovered = reached;
             if reached >= Layer::Mirror {
-                self.config.apply(&Command::Recovered { epoch: self.config.epoch });
+                self.config.apply(&Command::Recovered {
+                    epoch: self.config.epoch,
+                });
             }
             self.publish();
         }
@@ -356,7 +437,8 @@ impl FixedCluster {
         self.incarnation
     }
 
-    /// Sets the time on this node's clock at which its lease ends. `None`, the initial value, means never.
+    /// Sets the time on this node's clock at which its lease ends. `None`, the initial value, means
+    /// never.
     pub fn set_lease(&self, until: Option<Instant>) {
         *self.lease.lock() = until;
     }
@@ -391,7 +473,9 @@ impl Cluster for FixedCluster {
             return;
         }
         match state.members.get_mut(&self.node) {
-            Some(member) if member.process == self.incarnation => member.finished = member.finished.max(layer),
+            Some(member) if member.process == self.incarnation => {
+                member.finished = member.finished.max(layer)
+            }
             _ => return,
         }
         state.raise();

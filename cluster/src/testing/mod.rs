@@ -1,10 +1,11 @@
-//! The simulated world below the layers: a network, clocks and a scripted cluster. Everything runs in one process, one thread
-//! and virtual time, from one seed.
+//! The simulated world below the layers: a network, clocks and a scripted cluster. Everything runs
+//! in one process, one thread and virtual time, from one seed.
 //!
-//! Use it on a tokio `current_thread` runtime with paused time (`#[tokio::test(start_paused = true)]`). Then a run depends
-//! only on the seed and the code under test. That code must take its time from tokio and use no other source of randomness,
-//! such as an unbiased `select!`. Delays are kept in nanoseconds, which decides the order of events. tokio's timers then
-//! round them up to the next millisecond.
+//! Use it on a tokio `current_thread` runtime with paused time
+//! (`#[tokio::test(start_paused = true)]`). Then a run depends only on the seed and the code under
+//! test. That code must take its time from tokio and use no other source of randomness, such as an
+//! unbiased `select!`. Delays are kept in nanoseconds, which decides the order of events. tokio's
+//! timers then round them up to the next millisecond.
 //!
 //! Excludes: disks (`mirror::testing`), and whole nodes (the `tests` crate).
 
@@ -23,8 +24,8 @@ mod net;
 pub use group::{FixedCluster, FixedGroup, test_config};
 pub use net::{Count, NetOptions, SimEndpoint, SimNet};
 
-/// Counts messages and disk operations below all layers, and stops them after a given number. So a test can choose the exact
-/// event at which the power fails. Clones are the same power switch.
+/// Counts messages and disk operations below all layers, and stops them after a given number. So a
+/// test can choose the exact event at which the power fails. Clones are the same power switch.
 #[derive(Clone, Debug, Default)]
 pub struct PowerSwitch(Arc<PowerSwitchState>);
 
@@ -36,12 +37,16 @@ struct PowerSwitchState {
 
 impl Default for PowerSwitchState {
     fn default() -> Self {
-        PowerSwitchState { passed: AtomicU64::new(0), last: AtomicU64::new(u64::MAX) }
+        PowerSwitchState {
+            passed: AtomicU64::new(0),
+            last: AtomicU64::new(u64::MAX),
+        }
     }
 }
 
 impl PowerSwitch {
-    /// Counts one more event, and returns whether it may happen. If not, the caller must drop it without any reply.
+    /// Counts one more event, and returns whether it may happen. If not, the caller must drop it
+    /// without any reply.
     #[must_use]
     pub fn pass(&self) -> bool {
         if self.is_closed() {
@@ -59,7 +64,9 @@ impl PowerSwitch {
 
     /// Lets `more` events happen, and none after them.
     pub fn close_after(&self, more: u64) {
-        self.0.last.store(self.passed().saturating_add(more), Ordering::Relaxed);
+        self.0
+            .last
+            .store(self.passed().saturating_add(more), Ordering::Relaxed);
     }
 
     /// Lets all events happen again.
@@ -110,7 +117,8 @@ impl Rng {
         from.get(self.below(from.len() as u64) as usize)
     }
 
-    /// Creates an independent generator, so that the random choices of one part do not affect those of another.
+    /// Creates an independent generator, so that the random choices of one part do not affect those
+    /// of another.
     pub fn fork(&mut self) -> Rng {
         Rng::new(self.next_u64())
     }
@@ -125,12 +133,15 @@ pub struct SimClock {
 }
 
 impl SimClock {
-    /// Creates a clock that shows `offset` now. It runs faster than true time by `drift_ppm` millionths (slower if negative).
+    /// Creates a clock that shows `offset` now. It runs faster than true time by `drift_ppm`
+    /// millionths (slower if negative).
     #[must_use]
     pub fn new(offset: Duration, drift_ppm: i64) -> Self {
         SimClock {
             start: tokio::time::Instant::now(),
-            offset: Arc::new(AtomicI64::new(i64::try_from(offset.as_nanos()).unwrap_or(i64::MAX))),
+            offset: Arc::new(AtomicI64::new(
+                i64::try_from(offset.as_nanos()).unwrap_or(i64::MAX),
+            )),
             drift_ppm: Arc::new(AtomicI64::new(drift_ppm)),
         }
     }
@@ -158,7 +169,10 @@ impl SimClock {
 
     /// Moves the clock forward at once, as if the machine had been suspended.
     pub fn jump(&self, forward: Duration) {
-        self.offset.fetch_add(i64::try_from(forward.as_nanos()).unwrap_or(i64::MAX), Ordering::Relaxed);
+        self.offset.fetch_add(
+            i64::try_from(forward.as_nanos()).unwrap_or(i64::MAX),
+            Ordering::Relaxed,
+        );
     }
 }
 
@@ -179,7 +193,9 @@ mod tests {
 
     impl Receiver for Log {
         fn receive(&self, from: Peer, message: Message) {
-            self.got.lock().push((from.node, from.session, message.head[0]));
+            self.got
+                .lock()
+                .push((from.node, from.session, message.head[0]));
         }
         fn session_ended(&self, node: NodeId) {
             self.ended.lock().push(node);
@@ -193,7 +209,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cut_connection_ends_its_session() {
         let net = SimNet::new(1);
-        let (a, b) = (net.endpoint(NodeId(1), Incarnation(1)), net.endpoint(NodeId(2), Incarnation(1)));
+        let (a, b) = (
+            net.endpoint(NodeId(1), Incarnation(1)),
+            net.endpoint(NodeId(2), Incarnation(1)),
+        );
         let (log_a, log_b) = (Arc::new(Log::default()), Arc::new(Log::default()));
         a.register(Channel::Token, log_a.clone());
         b.register(Channel::Token, log_b.clone());
@@ -221,7 +240,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_restarted_peer_gets_a_new_session() {
         let net = SimNet::new(2);
-        let (a, b) = (net.endpoint(NodeId(1), Incarnation(1)), net.endpoint(NodeId(2), Incarnation(1)));
+        let (a, b) = (
+            net.endpoint(NodeId(1), Incarnation(1)),
+            net.endpoint(NodeId(2), Incarnation(1)),
+        );
         let (log_a, log_b) = (Arc::new(Log::default()), Arc::new(Log::default()));
         a.register(Channel::Raft, log_a.clone());
         b.register(Channel::Raft, log_b.clone());
@@ -246,13 +268,25 @@ mod tests {
     async fn the_same_seed_gives_the_same_run() {
         let mut traces = Vec::new();
         for _ in 0..2 {
-            let net = SimNet::with_options(3, NetOptions { break_one_in: 50, ..NetOptions::default() });
-            let ends: Vec<_> = (1..=3).map(|n| net.endpoint(NodeId(n), Incarnation(1))).collect();
+            let net = SimNet::with_options(
+                3,
+                NetOptions {
+                    break_one_in: 50,
+                    ..NetOptions::default()
+                },
+            );
+            let ends: Vec<_> = (1..=3)
+                .map(|n| net.endpoint(NodeId(n), Incarnation(1)))
+                .collect();
             for end in &ends {
                 end.register(Channel::Mirror, Arc::new(Log::default()));
             }
             for i in 0..200u8 {
-                ends[usize::from(i) % 3].send(NodeId(u32::from(i / 3) % 3 + 1), Channel::Mirror, message(i));
+                ends[usize::from(i) % 3].send(
+                    NodeId(u32::from(i / 3) % 3 + 1),
+                    Channel::Mirror,
+                    message(i),
+                );
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -273,7 +307,13 @@ mod tests {
         assert_eq!(group.recovered(), Layer::Cluster);
         let view = nodes[0].view().borrow().clone();
         assert_eq!(view.epoch(), Epoch(2));
-        let stale = view.config.mirrors.values().flat_map(|m| &m.members).filter(|m| m.state != MemberState::InSync).count();
+        let stale = view
+            .config
+            .mirrors
+            .values()
+            .flat_map(|m| &m.members)
+            .filter(|m| m.state != MemberState::InSync)
+            .count();
         assert_eq!(stale, 2);
         nodes[0].finish(Epoch(2), Layer::Fs);
         nodes[2].finish(Epoch(2), Layer::Sld);
@@ -281,7 +321,10 @@ mod tests {
         let two = group.up(NodeId(2));
         assert_eq!(two.view().borrow().epoch(), Epoch(3));
         assert!(two.view().borrow().member);
-        let synced = Command::MembersSynced { copies: vec![(MirrorId(2), DiskId(2))], epoch: Epoch(3) };
+        let synced = Command::MembersSynced {
+            copies: vec![(MirrorId(2), DiskId(2))],
+            epoch: Epoch(3),
+        };
         assert_eq!(two.propose(synced).await, Ok(Applied::Ok));
         assert_eq!(group.config().epoch, Epoch(4));
     }

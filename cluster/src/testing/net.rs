@@ -4,7 +4,9 @@ use super::{PowerSwitch, Rng};
 use crate::gauge::{PacketLoss, Rates};
 use crate::ids::{Incarnation, NodeId};
 use crate::member_list::MemberList;
-use crate::transport::{Channel, MESSAGE_BYTES_MAX, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
+use crate::transport::{
+    Channel, MESSAGE_BYTES_MAX, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport,
+};
 use crate::{VecMap, VecSet};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
@@ -14,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How long a peer's answer to a probe counts, in nanoseconds. The probes themselves are not simulated.
+/// How long a peer's answer to a probe counts, in nanoseconds. The probes themselves are not
+/// simulated.
 const ANSWER_NS: u64 = 1_100_000_000;
 /// How much later a lost packet arrives, in nanoseconds.
 const RESEND_NS: u64 = 30_000_000;
@@ -24,22 +27,25 @@ const RESEND_NS: u64 = 30_000_000;
 pub struct NetOptions {
     /// The delay of a message, in microseconds.
     pub delay_us: Range<u64>,
-    /// The percentage of messages that take `slow_us` instead, because of a retransmission or a busy machine.
+    /// The percentage of messages that take `slow_us` instead, because of a retransmission or a
+    /// busy machine.
     pub slow_percent: u64,
     /// The delay of slow messages, in microseconds.
     pub slow_us: Range<u64>,
     /// The time until both sides notice a cut link or a silent machine, in milliseconds.
     pub silence_ms: Range<u64>,
-    /// The time until the other nodes notice that a process died while its machine still runs, in milliseconds.
+    /// The time until the other nodes notice that a process died while its machine still runs, in
+    /// milliseconds.
     pub death_ms: Range<u64>,
     /// On average, one in this many messages breaks its session for no reason. 0: none does.
     pub break_one_in: u64,
-    /// The maximum number of bytes that are in flight or held back in one direction. Beyond it, the session ends.
+    /// The maximum number of bytes that are in flight or held back in one direction. Beyond it, the
+    /// session ends.
     pub queue_bytes: usize,
     /// The bytes per second that each channel can send to each peer. 0: any number.
     pub bytes_per_s: u64,
-    /// Decides which messages are delivered. It counts only those of `Mirror`, `Reply`, `Token` and `Lock`, but stops all
-    /// others with them.
+    /// Decides which messages are delivered. It counts only those of `Mirror`, `Reply`, `Token` and
+    /// `Lock`, but stops all others with them.
     pub power_switch: PowerSwitch,
 }
 
@@ -68,7 +74,8 @@ pub struct Count {
     pub bytes: u64,
 }
 
-/// A simulated network. Clones are the same network. It must be created within a tokio runtime, which runs its single task.
+/// A simulated network. Clones are the same network. It must be created within a tokio runtime,
+/// which runs its single task.
 #[derive(Clone)]
 pub struct SimNet {
     shared: Arc<NetShared>,
@@ -124,7 +131,11 @@ struct Pair {
 
 impl Pair {
     fn side(&mut self, low: bool) -> &mut Option<u64> {
-        if low { &mut self.low_side } else { &mut self.high_side }
+        if low {
+            &mut self.low_side
+        } else {
+            &mut self.high_side
+        }
     }
 }
 
@@ -251,7 +262,8 @@ impl SimNet {
         SimNet { shared }
     }
 
-    /// Starts a new incarnation of a node, and returns its transport. An earlier one ends as by [`SimNet::kill`].
+    /// Starts a new incarnation of a node, and returns its transport. An earlier one ends as by
+    /// [`SimNet::kill`].
     #[must_use]
     pub fn endpoint(&self, node: NodeId, incarnation: Incarnation) -> Arc<SimEndpoint> {
         let (old, process) = {
@@ -274,7 +286,11 @@ impl SimNet {
         };
         drop(old);
         self.shared.wake.notify_one();
-        Arc::new(SimEndpoint { net: Arc::clone(&self.shared), node, process })
+        Arc::new(SimEndpoint {
+            net: Arc::clone(&self.shared),
+            node,
+            process,
+        })
     }
 
     /// Kills a node's process. Messages to and from it are lost, and the other nodes notice soon.
@@ -282,7 +298,8 @@ impl SimNet {
         self.remove(node, false);
     }
 
-    /// Powers off a node's machine without closing its connections. The other nodes notice only after `silence_ms`.
+    /// Powers off a node's machine without closing its connections. The other nodes notice only
+    /// after `silence_ms`.
     pub fn vanish(&self, node: NodeId) {
         self.remove(node, true);
     }
@@ -301,12 +318,20 @@ impl SimNet {
                 for at in others {
                     let range = state.options.death_ms.clone();
                     let time = now + state.rng.range(range) * 1_000_000;
-                    state.at(time, What::Gone { at, node, upto: old.incarnation });
+                    state.at(
+                        time,
+                        What::Gone {
+                            at,
+                            node,
+                            upto: old.incarnation,
+                        },
+                    );
                 }
             }
             old
         };
-        // The receivers may own whole layers, which can send messages when they are dropped. So drop them without the lock.
+        // The receivers may own whole layers, which can send messages when they are dropped. So
+        // drop them without the lock.
         drop(old);
         self.shared.wake.notify_one();
     }
@@ -339,7 +364,8 @@ impl SimNet {
         }
     }
 
-    /// Heals both directions between two nodes. If the session is still alive, the messages that were held back arrive now.
+    /// Heals both directions between two nodes. If the session is still alive, the messages that
+    /// were held back arrive now.
     pub fn heal(&self, a: NodeId, b: NodeId) {
         let mut state = self.shared.state.lock();
         let now = self.shared.now();
@@ -353,7 +379,8 @@ impl SimNet {
         self.shared.wake.notify_one();
     }
 
-    /// Makes one direction of a link lose packets. Its messages arrive later, and the sender knows the rate at once.
+    /// Makes one direction of a link lose packets. Its messages arrive later, and the sender knows
+    /// the rate at once.
     pub fn lose(&self, from: NodeId, to: NodeId, loss: PacketLoss) {
         assert!(loss.0 < 100, "a link that loses everything is cut");
         self.shared.state.lock().losses.insert((from, to), loss);
@@ -362,7 +389,14 @@ impl SimNet {
     /// Heals every cut, and ends all loss of packets.
     pub fn heal_all(&self) {
         self.shared.state.lock().losses.clear();
-        let cuts: BTreeSet<_> = self.shared.state.lock().cuts.iter().map(|(a, b)| ordered(*a, *b)).collect();
+        let cuts: BTreeSet<_> = self
+            .shared
+            .state
+            .lock()
+            .cuts
+            .iter()
+            .map(|(a, b)| ordered(*a, *b))
+            .collect();
         for (a, b) in cuts {
             self.heal(a, b);
         }
@@ -374,7 +408,8 @@ impl SimNet {
         !self.shared.state.lock().cuts.is_empty()
     }
 
-    /// Breaks the session of two nodes, if there is one. Messages in flight are lost, and both sides notice soon.
+    /// Breaks the session of two nodes, if there is one. Messages in flight are lost, and both
+    /// sides notice soon.
     pub fn break_session(&self, a: NodeId, b: NodeId) {
         let mut state = self.shared.state.lock();
         let now = self.shared.now();
@@ -391,13 +426,25 @@ impl SimNet {
     /// The delivered messages of a channel since the last [`SimNet::reset_counts`].
     #[must_use]
     pub fn count(&self, channel: Channel) -> Count {
-        self.shared.state.lock().counts.get(&channel).copied().unwrap_or_default()
+        self.shared
+            .state
+            .lock()
+            .counts
+            .get(&channel)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// The bytes that a node has received since the last [`SimNet::reset_counts`].
     #[must_use]
     pub fn received_by(&self, node: NodeId) -> u64 {
-        self.shared.state.lock().received.get(&node).copied().unwrap_or_default()
+        self.shared
+            .state
+            .lock()
+            .received
+            .get(&node)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Sets all counts to zero.
@@ -407,7 +454,8 @@ impl SimNet {
         state.received.clear();
     }
 
-    /// A hash of all deliveries so far, with their time, place and contents. Two runs of one seed have the same hash.
+    /// A hash of all deliveries so far, with their time, place and contents. Two runs of one seed
+    /// have the same hash.
     #[must_use]
     pub fn trace(&self) -> u64 {
         self.shared.state.lock().trace
@@ -419,7 +467,8 @@ impl NetShared {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Processes all events that are due. Makes the resulting calls one after the other, without the lock.
+    /// Processes all events that are due. Makes the resulting calls one after the other, without
+    /// the lock.
     fn run_due(&self) {
         loop {
             let calls = {
@@ -429,13 +478,17 @@ impl NetShared {
                     Some(Reverse(event)) if event.time <= now => {}
                     _ => return,
                 }
-                let Some(Reverse(event)) = state.events.pop() else { return };
+                let Some(Reverse(event)) = state.events.pop() else {
+                    return;
+                };
                 state.happen(event, now)
             };
             for call in calls {
                 match call {
                     Call::Receive(receiver, from, message) => receiver.receive(from, message),
-                    Call::Ended(receivers, node) => receivers.iter().for_each(|r| r.session_ended(node)),
+                    Call::Ended(receivers, node) => {
+                        receivers.iter().for_each(|r| r.session_ended(node))
+                    }
                     Call::Gone(watcher, node, upto) => {
                         watcher.process_exited(node, upto);
                         watcher.process_gone(node, upto);
@@ -450,12 +503,20 @@ impl NetState {
     fn at(&mut self, time: u64, what: What) {
         self.sequence += 1;
         let sequence = self.sequence;
-        self.events.push(Reverse(Event { time, sequence, what }));
+        self.events.push(Reverse(Event {
+            time,
+            sequence,
+            what,
+        }));
     }
 
     fn delay(&mut self) -> u64 {
         let slow = self.rng.percent(self.options.slow_percent);
-        let range = if slow { self.options.slow_us.clone() } else { self.options.delay_us.clone() };
+        let range = if slow {
+            self.options.slow_us.clone()
+        } else {
+            self.options.delay_us.clone()
+        };
         self.rng.range(range) * 1_000
     }
 
@@ -487,12 +548,22 @@ impl NetState {
 
     fn launch(&mut self, flight: Flight, now: u64) {
         let key = (flight.from, flight.to, flight.channel);
-        let mut delay = if flight.from == flight.to { 0 } else { self.delay() };
-        while self.losses.get(&(flight.from, flight.to)).is_some_and(|loss| self.rng.percent(loss.0.into())) {
+        let mut delay = if flight.from == flight.to {
+            0
+        } else {
+            self.delay()
+        };
+        while self
+            .losses
+            .get(&(flight.from, flight.to))
+            .is_some_and(|loss| self.rng.percent(loss.0.into()))
+        {
             delay += RESEND_NS;
         }
         let last = self.last.entry(key).or_default();
-        let sending = (flight.message.len() as u64 * 1_000_000_000).checked_div(self.options.bytes_per_s).unwrap_or(0);
+        let sending = (flight.message.len() as u64 * 1_000_000_000)
+            .checked_div(self.options.bytes_per_s)
+            .unwrap_or(0);
         let time = (now + delay).max(*last) + sending;
         *last = time;
         self.at(time, What::Deliver(flight));
@@ -523,7 +594,9 @@ impl NetState {
                         let range = self.options.death_ms.clone();
                         let time = now + self.rng.range(range) * 1_000_000;
                         self.at(time, What::Suspect { pair: key, session });
-                    } else if !self.nodes.contains_key(&to) || self.cuts.contains(&(from, to)) || self.cuts.contains(&(to, from))
+                    } else if !self.nodes.contains_key(&to)
+                        || self.cuts.contains(&(from, to))
+                        || self.cuts.contains(&(to, from))
                     {
                         self.suspect(key, session, now);
                     }
@@ -537,7 +610,12 @@ impl NetState {
     }
 
     fn break_all(&mut self, node: NodeId, now: u64, silently: bool) {
-        let pairs: Vec<_> = self.pairs.keys().filter(|(a, b)| *a == node || *b == node).copied().collect();
+        let pairs: Vec<_> = self
+            .pairs
+            .keys()
+            .filter(|(a, b)| *a == node || *b == node)
+            .copied()
+            .collect();
         for key in pairs {
             self.break_pair(key, now, silently);
             // The node itself starts again without a session.
@@ -553,12 +631,23 @@ impl NetState {
     }
 
     fn break_pair(&mut self, key: (NodeId, NodeId), now: u64, silently: bool) {
-        let Some(pair) = self.pairs.get_mut(&key) else { return };
-        let Some(session) = pair.live.take() else { return };
+        let Some(pair) = self.pairs.get_mut(&key) else {
+            return;
+        };
+        let Some(session) = pair.live.take() else {
+            return;
+        };
         let pair = *pair;
-        for (at, peer, side) in [(key.0, key.1, pair.low_side), (key.1, key.0, pair.high_side)] {
+        for (at, peer, side) in [
+            (key.0, key.1, pair.low_side),
+            (key.1, key.0, pair.high_side),
+        ] {
             if side == Some(session) {
-                let range = if silently { self.options.silence_ms.clone() } else { self.options.death_ms.clone() };
+                let range = if silently {
+                    self.options.silence_ms.clone()
+                } else {
+                    self.options.death_ms.clone()
+                };
                 let time = now + self.rng.range(range) * 1_000_000;
                 self.at(time, What::End { at, peer, session });
             }
@@ -572,7 +661,10 @@ impl NetState {
 
     fn ended(&self, at: NodeId, peer: NodeId) -> Option<Call> {
         let node = self.nodes.get(&at)?;
-        Some(Call::Ended(node.receivers.values().cloned().collect(), peer))
+        Some(Call::Ended(
+            node.receivers.values().cloned().collect(),
+            peer,
+        ))
     }
 
     fn happen(&mut self, event: Event, now: u64) -> Vec<Call> {
@@ -582,14 +674,20 @@ impl NetState {
                     || self.cuts.contains(&(pair.1, pair.0))
                     || !self.nodes.contains_key(&pair.0)
                     || !self.nodes.contains_key(&pair.1);
-                if bad && self.pairs.get(&pair).is_some_and(|p| p.live == Some(session)) {
+                if bad
+                    && self
+                        .pairs
+                        .get(&pair)
+                        .is_some_and(|p| p.live == Some(session))
+                {
                     self.break_pair(pair, now, false);
                 }
                 Vec::new()
             }
             What::Gone { at, node, upto } => {
                 if self.nodes.contains_key(&node) || self.silent.contains(&node) {
-                    // The node is back already, or its whole machine is gone and refuses no connection.
+                    // The node is back already, or its whole machine is gone and refuses no
+                    // connection.
                     return Vec::new();
                 }
                 if self.cuts.contains(&(at, node)) || self.cuts.contains(&(node, at)) {
@@ -597,11 +695,16 @@ impl NetState {
                     return Vec::new();
                 }
                 let watcher = self.nodes.get(&at).and_then(|n| n.watcher.clone());
-                watcher.map(|w| Call::Gone(w, node, upto)).into_iter().collect()
+                watcher
+                    .map(|w| Call::Gone(w, node, upto))
+                    .into_iter()
+                    .collect()
             }
             What::End { at, peer, session } => {
                 let low = at <= peer;
-                let Some(pair) = self.pairs.get_mut(&ordered(at, peer)) else { return Vec::new() };
+                let Some(pair) = self.pairs.get_mut(&ordered(at, peer)) else {
+                    return Vec::new();
+                };
                 if *pair.side(low) != Some(session) {
                     return Vec::new();
                 }
@@ -615,19 +718,40 @@ impl NetState {
                     node.early.push(flight);
                     return Vec::new();
                 }
-                let counts = matches!(flight.channel, Channel::Mirror | Channel::Reply | Channel::Token | Channel::Lock);
+                let counts = matches!(
+                    flight.channel,
+                    Channel::Mirror | Channel::Reply | Channel::Token | Channel::Lock
+                );
                 let power_switch = &self.options.power_switch;
-                let passes = if counts { power_switch.pass() } else { !power_switch.is_closed() };
-                if passes { self.deliver(flight, event.time) } else { Vec::new() }
+                let passes = if counts {
+                    power_switch.pass()
+                } else {
+                    !power_switch.is_closed()
+                };
+                if passes {
+                    self.deliver(flight, event.time)
+                } else {
+                    Vec::new()
+                }
             }
         }
     }
 
     fn deliver(&mut self, flight: Flight, time: u64) -> Vec<Call> {
         self.landed(&flight);
-        let Flight { from, incarnation, to, channel, session, message, .. } = flight;
+        let Flight {
+            from,
+            incarnation,
+            to,
+            channel,
+            session,
+            message,
+            ..
+        } = flight;
         let mut calls = Vec::new();
-        let Some(pair) = self.pairs.get_mut(&ordered(from, to)) else { return calls };
+        let Some(pair) = self.pairs.get_mut(&ordered(from, to)) else {
+            return calls;
+        };
         if pair.live != Some(session) {
             return calls;
         }
@@ -640,7 +764,9 @@ impl NetState {
         if outdated {
             calls.extend(self.ended(to, from));
         }
-        let Some(node) = self.nodes.get(&to) else { return calls };
+        let Some(node) = self.nodes.get(&to) else {
+            return calls;
+        };
         if let Some(receiver) = node.receivers.get(&channel) {
             *self.received.entry(to).or_default() += message.len() as u64;
             let count = self.counts.entry(channel).or_default();
@@ -658,7 +784,15 @@ impl NetState {
             mix(&[channel as u8]);
             mix(&message.head);
             self.trace = hash;
-            calls.push(Call::Receive(Arc::clone(receiver), Peer { node: from, incarnation, session }, message));
+            calls.push(Call::Receive(
+                Arc::clone(receiver),
+                Peer {
+                    node: from,
+                    incarnation,
+                    session,
+                },
+                message,
+            ));
         }
         calls
     }
@@ -672,9 +806,13 @@ pub struct SimEndpoint {
 }
 
 impl SimEndpoint {
-    /// The node's state. `None` if this process has exited, although its last tasks may still be running.
+    /// The node's state. `None` if this process has exited, although its last tasks may still be
+    /// running.
     fn own<'a>(&self, state: &'a mut NetState) -> Option<&'a mut NodeState> {
-        state.nodes.get_mut(&self.node).filter(|n| n.process == self.process)
+        state
+            .nodes
+            .get_mut(&self.node)
+            .filter(|n| n.process == self.process)
     }
 }
 
@@ -688,12 +826,26 @@ impl Transport for SimEndpoint {
     }
 
     fn send_counted(&self, to: NodeId, channel: Channel, message: Message, receipt: Receipt) {
-        assert!(message.len() <= MESSAGE_BYTES_MAX, "message of {} bytes for {channel:?} is too long", message.len());
+        assert!(
+            message.len() <= MESSAGE_BYTES_MAX,
+            "message of {} bytes for {channel:?} is too long",
+            message.len()
+        );
         let mut state = self.net.state.lock();
-        let Some(incarnation) = self.own(&mut state).map(|n| n.incarnation) else { return };
+        let Some(incarnation) = self.own(&mut state).map(|n| n.incarnation) else {
+            return;
+        };
         let now = self.net.now();
         let session = state.session(self.node, to, now);
-        let flight = Flight { from: self.node, incarnation, to, channel, session, message, _receipt: receipt };
+        let flight = Flight {
+            from: self.node,
+            incarnation,
+            to,
+            channel,
+            session,
+            message,
+            _receipt: receipt,
+        };
         state.send(flight, now);
         drop(state);
         self.net.wake.notify_one();
@@ -701,11 +853,15 @@ impl Transport for SimEndpoint {
 
     fn register(&self, channel: Channel, receiver: Arc<dyn Receiver>) {
         let mut state = self.net.state.lock();
-        let Some(own) = self.own(&mut state) else { return };
+        let Some(own) = self.own(&mut state) else {
+            return;
+        };
         let old = own.receivers.insert(channel, receiver);
         let early = std::mem::take(&mut own.early);
         // With time 0, these messages arrive before all other events.
-        early.into_iter().for_each(|flight| state.at(0, What::Deliver(flight)));
+        early
+            .into_iter()
+            .for_each(|flight| state.at(0, What::Deliver(flight)));
         drop(state);
         drop(old);
         self.net.wake.notify_one();
@@ -714,11 +870,24 @@ impl Transport for SimEndpoint {
     fn configure(&self, incarnation: Incarnation, member_list: &MemberList) {
         let mut state = self.net.state.lock();
         let now = self.net.now();
-        let Some(own) = self.own(&mut state) else { return };
-        member_list.nodes.keys().filter(|node| **node != self.node).for_each(|node| _ = own.answers.entry(*node).or_default());
+        let Some(own) = self.own(&mut state) else {
+            return;
+        };
+        member_list
+            .nodes
+            .keys()
+            .filter(|node| **node != self.node)
+            .for_each(|node| _ = own.answers.entry(*node).or_default());
         if std::mem::replace(&mut own.incarnation, incarnation) != incarnation {
-            let pairs: Vec<_> = state.pairs.keys().filter(|(a, b)| *a == self.node || *b == self.node).copied().collect();
-            pairs.into_iter().for_each(|pair| state.break_pair(pair, now, false));
+            let pairs: Vec<_> = state
+                .pairs
+                .keys()
+                .filter(|(a, b)| *a == self.node || *b == self.node)
+                .copied()
+                .collect();
+            pairs
+                .into_iter()
+                .for_each(|pair| state.break_pair(pair, now, false));
         }
         drop(state);
         self.net.wake.notify_one();
@@ -727,13 +896,25 @@ impl Transport for SimEndpoint {
     fn path_faults(&self) -> VecMap<NodeId, PathFault> {
         let mut state = self.net.state.lock();
         let (now, me) = (self.net.now(), self.node);
-        let Some(mut answers) = self.own(&mut state).map(|own| std::mem::take(&mut own.answers)) else { return VecMap::new() };
+        let Some(mut answers) = self
+            .own(&mut state)
+            .map(|own| std::mem::take(&mut own.answers))
+        else {
+            return VecMap::new();
+        };
         for (peer, until) in &mut answers {
-            if state.nodes.contains_key(peer) && !state.cuts.contains(&(me, *peer)) && !state.cuts.contains(&(*peer, me)) {
+            if state.nodes.contains_key(peer)
+                && !state.cuts.contains(&(me, *peer))
+                && !state.cuts.contains(&(*peer, me))
+            {
                 *until = now + ANSWER_NS;
             }
         }
-        let silent = answers.iter().filter(|(_, until)| **until <= now).map(|(peer, _)| (*peer, PathFault::Silent)).collect();
+        let silent = answers
+            .iter()
+            .filter(|(_, until)| **until <= now)
+            .map(|(peer, _)| (*peer, PathFault::Silent))
+            .collect();
         if let Some(own) = self.own(&mut state) {
             own.answers = answers;
         }
@@ -742,13 +923,27 @@ impl Transport for SimEndpoint {
 
     fn path_rates(&self) -> VecMap<NodeId, Rates> {
         let state = self.net.state.lock();
-        let own = state.losses.iter().filter(|((from, _), _)| *from == self.node);
-        own.map(|((_, to), loss)| (*to, Rates { loss: *loss, kb_per_s: 0 })).collect()
+        let own = state
+            .losses
+            .iter()
+            .filter(|((from, _), _)| *from == self.node);
+        own.map(|((_, to), loss)| {
+            (
+                *to,
+                Rates {
+                    loss: *loss,
+                    kb_per_s: 0,
+                },
+            )
+        })
+        .collect()
     }
 
     fn watch(&self, watcher: Arc<dyn PeerWatcher>) {
         let mut state = self.net.state.lock();
-        let old = self.own(&mut state).and_then(|n| n.watcher.replace(watcher));
+        let old = self
+            .own(&mut state)
+            .and_then(|n| n.watcher.replace(watcher));
         drop(state);
         drop(old);
     }

@@ -1,16 +1,21 @@
-//! The leader's answer to a partial network. All members must reach each other, so one node of each broken pair must leave.
+//! The leader's answer to a partial network. All members must reach each other, so one node of each
+//! broken pair must leave.
 //!
-//! The leader *bans* such a node: it grants it no more leases, and declares it dead when the last one has expired. If the path
-//! heals before that, the node stays. If the leader itself should leave, it first hands the leadership to a node that stays.
+//! The leader *bans* such a node: it grants it no more leases, and declares it dead when the last
+//! one has expired. If the path heals before that, the node stays. If the leader itself should
+//! leave, it first hands the leadership to a node that stays.
 //!
 //! Invariants:
 //! - A banned node gets no lease from this leader.
-//! - A node that this leader has excluded returns only when all members reach it. Its own probes may not show the fault.
-//! - A pair counts only while both nodes show signs of life. The rules for silent nodes deal with all others.
-//! - A new leader hands over only if it has no copies and its heir has some, and an attempt has a time limit. So some leader
-//!   always decides.
+//! - A node that this leader has excluded returns only when all members reach it. Its own probes
+//!   may not show the fault.
+//! - A pair counts only while both nodes show signs of life. The rules for silent nodes deal with
+//!   all others.
+//! - A new leader hands over only if it has no copies and its heir has some, and an attempt has a
+//!   time limit. So some leader always decides.
 //!
-//! Excludes: when a path counts as lost, and when a node returns (`paths`); which nodes leave because of lossy paths (`lossy`).
+//! Excludes: when a path counts as lost, and when a node returns (`paths`); which nodes leave
+//! because of lossy paths (`lossy`).
 
 use super::lossy::{self, Suspects};
 use super::{Lead, Membership, Output, PathReport};
@@ -23,7 +28,8 @@ use cluster::{VecMap, VecSet};
 use std::cell::OnceCell;
 use std::cmp::Reverse;
 
-/// The maximum number of choices that one search compares. The first ones are those that a greedy search would find.
+/// The maximum number of choices that one search compares. The first ones are those that a greedy
+/// search would find.
 const CHOICES_MAX: usize = 128;
 
 pub(super) type Nodes = VecSet<NodeId>;
@@ -35,7 +41,8 @@ pub(super) type Pairs = VecSet<(NodeId, NodeId)>;
 pub(super) struct Exclusion {
     /// The nodes that must leave, and since when they have got no lease.
     pub(super) banned: VecMap<NodeId, Instant>,
-    /// The nodes that the next leader will reach. This one must not declare them dead for their silence.
+    /// The nodes that the next leader will reach. This one must not declare them dead for their
+    /// silence.
     pub(super) spared: Nodes,
     /// The nodes that this leader has banned and that have not returned.
     pub(super) excluded: Nodes,
@@ -57,7 +64,8 @@ pub(super) struct Survey {
     pub(super) alive: Nodes,
     /// The nodes that show signs of life, members or not.
     pub(super) answering: Nodes,
-    /// The members whose heartbeats arrive, and whether those have reports. Earlier releases send none.
+    /// The members whose heartbeats arrive, and whether those have reports. Earlier releases send
+    /// none.
     heard: VecMap<NodeId, bool>,
     broken: Pairs,
     unreached: Nodes,
@@ -66,15 +74,25 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Counts the mirrors by the set of living nodes that serve a current copy. A healthy network never needs that.
+    /// Counts the mirrors by the set of living nodes that serve a current copy. A healthy network
+    /// never needs that.
     pub(super) fn holders(&self, config: &Config) -> &VecMap<Nodes, usize> {
         self.holders.get_or_init(|| {
             let of = |mirror: &MirrorInfo| -> Nodes {
-                let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
-                current.filter_map(|copy| config.node_of(copy.disk)).filter(|node| self.alive.contains(node)).collect()
+                let current = mirror
+                    .members
+                    .iter()
+                    .filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
+                current
+                    .filter_map(|copy| config.node_of(copy.disk))
+                    .filter(|node| self.alive.contains(node))
+                    .collect()
             };
             let mut counts = VecMap::new();
-            config.mirrors.values().for_each(|mirror| *counts.entry(of(mirror)).or_default() += 1);
+            config
+                .mirrors
+                .values()
+                .for_each(|mirror| *counts.entry(of(mirror)).or_default() += 1);
             counts
         })
     }
@@ -110,18 +128,37 @@ pub(super) struct Price {
 impl Membership {
     /// Decides which nodes must leave, once in each interval of the heartbeats.
     pub(super) fn exclude(&mut self, now: Instant, out: &mut Vec<Output>) {
-        let Some(lead) = self.lead.as_ref().filter(|lead| now >= lead.exclusion.next) else { return };
-        let mut new = Exclusion { next: now + self.timing.heartbeat, ..Exclusion::default() };
-        let (old, me, timing, survey) = (&lead.exclusion, self.me, self.timing, self.survey(now, lead));
+        let Some(lead) = self.lead.as_ref().filter(|lead| now >= lead.exclusion.next) else {
+            return;
+        };
+        let mut new = Exclusion {
+            next: now + self.timing.heartbeat,
+            ..Exclusion::default()
+        };
+        let (old, me, timing, survey) = (
+            &lead.exclusion,
+            self.me,
+            self.timing,
+            self.survey(now, lead),
+        );
         let blamed = self.blame(now, lead, &survey);
         new.suspects = old.suspects.after(now, &blamed, &self.config, timing);
         new.unwelcome = new.suspects.unwelcome(now, timing);
-        // The nodes that leave if this one keeps leading, and a better choice that includes this one.
+        // The nodes that leave if this one keeps leading, and a better choice that includes this
+        // one.
         let (mut leaving, better) = if survey.broken.is_empty() {
-            (&new.suspects.confirmed(now, timing) - &[me].into(), Some(blamed).filter(|blamed| blamed.contains(&me)))
+            (
+                &new.suspects.confirmed(now, timing) - &[me].into(),
+                Some(blamed).filter(|blamed| blamed.contains(&me)),
+            )
         } else {
             let price = |nodes: &Nodes| self.price(nodes, &survey, old);
-            let best = |first: Nodes| choices(&survey.broken, first).into_iter().min_by_key(price).unwrap_or_default();
+            let best = |first: Nodes| {
+                choices(&survey.broken, first)
+                    .into_iter()
+                    .min_by_key(price)
+                    .unwrap_or_default()
+            };
             let (without_me, with_me) = (best(partners(&survey.broken, me)), best([me].into()));
             let is_better = price(&with_me) < price(&without_me);
             (without_me, is_better.then_some(with_me))
@@ -130,21 +167,31 @@ impl Membership {
         let is_weak = !partners(&survey.weak(), me).is_empty();
         let limit = if is_weak { timing.absent } else { timing.lease };
         let is_unsettled = better.is_some() || !survey.broken.is_empty();
-        new.yielding = old.yielding.filter(|since| is_unsettled && (!is_weak || now.since(*since) < limit * 2));
+        new.yielding = old
+            .yielding
+            .filter(|since| is_unsettled && (!is_weak || now.since(*since) < limit * 2));
         let may_yield = |heir: &NodeId| {
-            (now.since(lead.elected) >= timing.dead || !self.config.has_copies(me) && self.config.has_copies(*heir))
+            (now.since(lead.elected) >= timing.dead
+                || !self.config.has_copies(me) && self.config.has_copies(*heir))
                 && new.yielding.is_none_or(|since| now.since(since) < limit)
         };
-        if let Some((heir, better)) = better.and_then(|better| Some((self.heir(&survey, &better).filter(may_yield)?, better))) {
+        if let Some((heir, better)) =
+            better.and_then(|better| Some((self.heir(&survey, &better).filter(may_yield)?, better)))
+        {
             if new.yielding.is_none() {
                 let partners = partners(&(&survey.broken | &survey.weak()), me);
-                tracing::warn!("the paths to {partners:?} are broken or lossy: this node asks {heir} to lead");
+                tracing::warn!(
+                    "the paths to {partners:?} are broken or lossy: this node asks {heir} to lead"
+                );
                 new.yielding = Some(now);
             }
             (new.spared, leaving) = (&survey.alive - &better, Nodes::new());
             out.push(Output::HandOver(heir));
         } else if let Some(heir) = self.relief(&survey, old) {
-            new.relievable = old.relievable.or(Some(now)).filter(|since| now.since(*since) < timing.absent);
+            new.relievable = old
+                .relievable
+                .or(Some(now))
+                .filter(|since| now.since(*since) < timing.absent);
             if new.relievable.is_none() {
                 tracing::info!("this node has no disks, and asks {heir} to lead");
                 out.push(Output::HandOver(heir));
@@ -152,11 +199,26 @@ impl Membership {
         }
         for node in leaving.iter().filter(|node| !old.banned.contains_key(node)) {
             let partners = partners(&(&survey.broken | &survey.weak()), *node);
-            tracing::warn!("the paths between {node} and {partners:?} are broken or lossy: {node} gets no more leases");
+            tracing::warn!(
+                "the paths between {node} and {partners:?} are broken or lossy: {node} gets no \
+                 more leases"
+            );
         }
-        new.banned = leaving.into_iter().map(|node| (node, old.banned.get(&node).copied().unwrap_or(now))).collect();
-        let is_out = |node: &&NodeId| lead.declaring.contains_key(node) || self.config.nodes.get(node).is_some_and(|n| !n.up);
-        new.excluded = lead.exclusion.excluded.iter().filter(is_out).chain(new.banned.keys()).copied().collect();
+        new.banned = leaving
+            .into_iter()
+            .map(|node| (node, old.banned.get(&node).copied().unwrap_or(now)))
+            .collect();
+        let is_out = |node: &&NodeId| {
+            lead.declaring.contains_key(node) || self.config.nodes.get(node).is_some_and(|n| !n.up)
+        };
+        new.excluded = lead
+            .exclusion
+            .excluded
+            .iter()
+            .filter(is_out)
+            .chain(new.banned.keys())
+            .copied()
+            .collect();
         new.unreached = survey.unreached;
         self.paths.on_told(now, lossy::worst(&survey.lossy));
         if let Some(lead) = &mut self.lead {
@@ -164,12 +226,22 @@ impl Membership {
         }
     }
 
-    /// Whether the leader must ignore a command, because it would bring an excluded node back too early.
+    /// Whether the leader must ignore a command, because it would bring an excluded node back too
+    /// early.
     #[must_use]
     pub fn holds_back(&self, command: &Command) -> bool {
-        let (Command::NodeUp { node, addr, .. }, Some(Lead { exclusion, .. })) = (command, &self.lead) else { return false };
-        // The members cannot reach a node that has moved until this command has told them its address.
-        let has_moved = self.config.nodes.get(node).is_some_and(|info| info.addr != *addr);
+        let (Command::NodeUp { node, addr, .. }, Some(Lead { exclusion, .. })) =
+            (command, &self.lead)
+        else {
+            return false;
+        };
+        // The members cannot reach a node that has moved until this command has told them its
+        // address.
+        let has_moved = self
+            .config
+            .nodes
+            .get(node)
+            .is_some_and(|info| info.addr != *addr);
         let is_unreached = exclusion.excluded.contains(node) && exclusion.unreached.contains(node);
         let is_sick = exclusion.unwelcome.contains(node) && lossy::is_spare(&self.config, *node);
         (is_unreached || is_sick) && !has_moved
@@ -179,51 +251,110 @@ impl Membership {
         let (me, timing, own) = (self.me, self.timing, self.paths.report(now, &self.config));
         let mut reports: VecMap<NodeId, &PathReport> = [(me, &own)].into();
         let (mut members, mut heard, mut broken) = (Nodes::new(), VecMap::new(), Pairs::new());
-        for (id, info) in self.config.nodes.iter().filter(|(id, info)| info.up && **id != me) {
+        for (id, info) in self
+            .config
+            .nodes
+            .iter()
+            .filter(|(id, info)| info.up && **id != me)
+        {
             let peer = lead.peers.get(id);
-            let has_ended = self.gone.contains_key(id) || peer.is_some_and(|peer| peer.incarnation > info.incarnation);
+            let has_ended = self.gone.contains_key(id)
+                || peer.is_some_and(|peer| peer.incarnation > info.incarnation);
             if has_ended || lead.declaring.contains_key(id) || self.restarts(now, *id, info) {
                 continue;
             }
             members.insert(*id);
-            let last = peer.filter(|peer| peer.incarnation == info.incarnation).and_then(|peer| peer.heard);
+            let last = peer
+                .filter(|peer| peer.incarnation == info.incarnation)
+                .and_then(|peer| peer.heard);
             let base = peer.map_or(lead.since, |peer| peer.up_since.max(lead.since));
-            if let Some(peer) = peer.filter(|_| last.is_some_and(|last| now.since(last) < timing.lease / 2)) {
+            if let Some(peer) =
+                peer.filter(|_| last.is_some_and(|last| now.since(last) < timing.lease / 2))
+            {
                 heard.insert(*id, peer.paths.is_some());
                 reports.extend(peer.paths.as_ref().map(|report| (*id, report)));
-            } else if own.silent.contains(id) && now.since(base.max(last.unwrap_or(base))) >= timing.lease + timing.heartbeat {
-                // The leader is about to declare this node dead, so it cannot wait until the path counts as lost.
+            } else if own.silent.contains(id)
+                && now.since(base.max(last.unwrap_or(base))) >= timing.lease + timing.heartbeat
+            {
+                // The leader is about to declare this node dead, so it cannot wait until the path
+                // counts as lost.
                 broken.insert(pair(me, *id));
             }
         }
         for (node, report) in &reports {
-            let is_current = |(peer, life): &(&NodeId, _)| self.config.nodes.get(peer).is_some_and(|n| &n.incarnation == *life);
-            broken.extend(report.lost.iter().filter(is_current).map(|(peer, _)| pair(*node, *peer)));
+            let is_current = |(peer, life): &(&NodeId, _)| {
+                self.config
+                    .nodes
+                    .get(peer)
+                    .is_some_and(|n| &n.incarnation == *life)
+            };
+            broken.extend(
+                report
+                    .lost
+                    .iter()
+                    .filter(is_current)
+                    .map(|(peer, _)| pair(*node, *peer)),
+            );
         }
-        let answers = |node: &NodeId| heard.contains_key(node) || reports.values().any(|report| !report.silent.contains(node));
+        let answers = |node: &NodeId| {
+            heard.contains_key(node) || reports.values().any(|report| !report.silent.contains(node))
+        };
         let alive: Nodes = members.into_iter().filter(answers).chain([me]).collect();
         let answering = self.config.nodes.keys().copied().filter(answers).collect();
         broken.retain(|(a, b)| a != b && alive.contains(a) && alive.contains(b));
-        let unreached = reports.values().flat_map(|report| &report.silent).copied().collect();
-        Survey { alive, answering, heard, broken, unreached, lossy: self.lossy_paths(now, lead), holders: OnceCell::new() }
+        let unreached = reports
+            .values()
+            .flat_map(|report| &report.silent)
+            .copied()
+            .collect();
+        Survey {
+            alive,
+            answering,
+            heard,
+            broken,
+            unreached,
+            lossy: self.lossy_paths(now, lead),
+            holders: OnceCell::new(),
+        }
     }
 
     pub(super) fn price(&self, nodes: &Nodes, survey: &Survey, old: &Exclusion) -> Price {
         let holders = survey.holders(&self.config);
-        let count = |holds: &dyn Fn(&Nodes) -> bool| holders.iter().filter(|(of, _)| holds(of)).map(|(_, count)| count).sum();
+        let count = |holds: &dyn Fn(&Nodes) -> bool| {
+            holders
+                .iter()
+                .filter(|(of, _)| holds(of))
+                .map(|(_, count)| count)
+                .sum()
+        };
         let members = |has: &dyn Fn(NodeId) -> bool| {
-            nodes.iter().filter(|node| self.config.nodes.get(node).is_some_and(|info| info.up) && has(**node)).count()
+            nodes
+                .iter()
+                .filter(|node| {
+                    self.config.nodes.get(node).is_some_and(|info| info.up) && has(**node)
+                })
+                .count()
         };
         Price {
             stranded: count(&|of| of.is_subset(nodes)),
-            restless: nodes.iter().filter(|node| survey.heard.get(node) == Some(&false)).count(),
+            restless: nodes
+                .iter()
+                .filter(|node| survey.heard.get(node) == Some(&false))
+                .count(),
             members: members(&|_| true),
-            weak: survey.weak().iter().filter(|(a, b)| !nodes.contains(a) && !nodes.contains(b)).count(),
+            weak: survey
+                .weak()
+                .iter()
+                .filter(|(a, b)| !nodes.contains(a) && !nodes.contains(b))
+                .count(),
             with_copies: members(&|node| self.config.has_copies(node)),
             with_mounts: members(&|node| self.has_role(node, Role::Mounts)),
             with_services: members(&|node| self.has_role(node, Role::Services)),
             is_leader_out: nodes.contains(&self.me),
-            fresh: nodes.iter().filter(|node| !old.banned.contains_key(node)).count(),
+            fresh: nodes
+                .iter()
+                .filter(|node| !old.banned.contains_key(node))
+                .count(),
             copies: count(&|of| of.intersection(nodes).any(|node| self.has_recovered(*node))),
             nodes: Reverse(nodes.clone()),
         }
@@ -231,40 +362,80 @@ impl Membership {
 
     /// The copies of a node that has not recovered yet cannot replace those of its partners.
     pub(super) fn has_recovered(&self, node: NodeId) -> bool {
-        self.config.nodes.get(&node).is_some_and(|info| info.recovered >= info.changed)
+        self.config
+            .nodes
+            .get(&node)
+            .is_some_and(|info| info.recovered >= info.changed)
     }
 
-    /// A node that has not named its roles counts as having those of the leader, so that they decide nothing.
+    /// A node that has not named its roles counts as having those of the leader, so that they
+    /// decide nothing.
     fn has_role(&self, node: NodeId, role: Role) -> bool {
-        let named = self.lead.as_ref().and_then(|lead| lead.peers.get(&node)?.roles.as_ref());
+        let named = self
+            .lead
+            .as_ref()
+            .and_then(|lead| lead.peers.get(&node)?.roles.as_ref());
         named.unwrap_or(&self.roles).contains(&role)
     }
 
     /// The voters that the leader hears, and that read reports.
     fn able_to_lead(&self, survey: &Survey) -> impl Iterator<Item = NodeId> {
-        let votes = |node: &NodeId| self.raft.quorums.iter().all(|quorum| quorum.nodes.contains(node));
-        survey.heard.iter().filter(move |(node, reports)| **reports && votes(node)).map(|(node, _)| *node)
+        let votes = |node: &NodeId| {
+            self.raft
+                .quorums
+                .iter()
+                .all(|quorum| quorum.nodes.contains(node))
+        };
+        survey
+            .heard
+            .iter()
+            .filter(move |(node, reports)| **reports && votes(node))
+            .map(|(node, _)| *node)
     }
 
     /// A voter that stays. If possible, this node can reach it, and it has disks.
     fn heir(&self, survey: &Survey, leaving: &Nodes) -> Option<NodeId> {
-        let staying = self.able_to_lead(survey).filter(|node| !leaving.contains(node));
-        staying.min_by_key(|node| (survey.broken.contains(&pair(self.me, *node)), !self.has_disks(*node)))
+        let staying = self
+            .able_to_lead(survey)
+            .filter(|node| !leaving.contains(node));
+        staying.min_by_key(|node| {
+            (
+                survey.broken.contains(&pair(self.me, *node)),
+                !self.has_disks(*node),
+            )
+        })
     }
 
-    /// A voter with disks, if this node has none. Such a node often has the worst link. The cluster must be at rest, because the
-    /// next leader knows nothing of the nodes that this one keeps outside.
+    /// A voter with disks, if this node has none. Such a node often has the worst link. The cluster
+    /// must be at rest, because the next leader knows nothing of the nodes that this one keeps
+    /// outside.
     fn relief(&self, survey: &Survey, old: &Exclusion) -> Option<NodeId> {
-        let is_well = |node: &NodeId| !survey.unreached.contains(node) && (*node == self.me || survey.heard.contains_key(node));
+        let is_well = |node: &NodeId| {
+            !survey.unreached.contains(node)
+                && (*node == self.me || survey.heard.contains_key(node))
+        };
         let is_at_rest = || {
-            let keeps_out = old.excluded.iter().chain(&old.unwelcome).any(|node| survey.answering.contains(node));
-            !keeps_out && self.recovered() == Layer::Fs && self.config.up().iter().all(is_well) && survey.weak().is_empty()
+            let keeps_out = old
+                .excluded
+                .iter()
+                .chain(&old.unwelcome)
+                .any(|node| survey.answering.contains(node));
+            !keeps_out
+                && self.recovered() == Layer::Fs
+                && self.config.up().iter().all(is_well)
+                && survey.weak().is_empty()
         };
         if self.has_disks(self.me) || self.raft.quorums.is_empty() || !is_at_rest() {
             return None;
         }
-        let keeps_vote = |node: &NodeId| self.config.nodes.get(node).is_some_and(|info| info.voter && !info.leaving);
-        self.able_to_lead(survey).find(|node| keeps_vote(node) && self.has_disks(*node))
+        let keeps_vote = |node: &NodeId| {
+            self.config
+                .nodes
+                .get(node)
+                .is_some_and(|info| info.voter && !info.leaving)
+        };
+        self.able_to_lead(survey)
+            .find(|node| keeps_vote(node) && self.has_disks(*node))
     }
 
     fn has_disks(&self, node: NodeId) -> bool {
@@ -278,20 +449,32 @@ pub(super) fn pair(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
 
 /// The nodes that form a pair with a node.
 pub(super) fn partners(broken: &Pairs, node: NodeId) -> Nodes {
-    broken.iter().filter(|(a, b)| *a == node || *b == node).map(|(a, b)| if *a == node { *b } else { *a }).collect()
+    broken
+        .iter()
+        .filter(|(a, b)| *a == node || *b == node)
+        .map(|(a, b)| if *a == node { *b } else { *a })
+        .collect()
 }
 
 /// Lists sets of nodes that contain `first` and one node of each pair.
 pub(super) fn choices(broken: &Pairs, first: Nodes) -> Vec<Nodes> {
     let (mut found, mut begun) = (Vec::new(), vec![first]);
     while let Some(out) = begun.pop().filter(|_| found.len() < CHOICES_MAX) {
-        let open: Pairs = broken.iter().filter(|(a, b)| !out.contains(a) && !out.contains(b)).copied().collect();
+        let open: Pairs = broken
+            .iter()
+            .filter(|(a, b)| !out.contains(a) && !out.contains(b))
+            .copied()
+            .collect();
         let mut counts: VecMap<NodeId, usize> = VecMap::new();
-        open.iter().flat_map(|(a, b)| [*a, *b]).for_each(|node| *counts.entry(node).or_default() += 1);
+        open.iter()
+            .flat_map(|(a, b)| [*a, *b])
+            .for_each(|node| *counts.entry(node).or_default() += 1);
         match counts.into_iter().max_by_key(|(_, count)| *count) {
             None => found.push(out),
             // Either this node leaves, or all nodes that it cannot reach do.
-            Some((worst, _)) => begun.extend([&out | &partners(&open, worst), &out | &[worst].into()]),
+            Some((worst, _)) => {
+                begun.extend([&out | &partners(&open, worst), &out | &[worst].into()])
+            }
         }
     }
     found

@@ -9,14 +9,29 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 impl Membership {
-    pub(super) fn on_heartbeat(&mut self, now: Instant, from: NodeId, heartbeat: Heartbeat, out: &mut Vec<Output>) {
+    pub(super) fn on_heartbeat(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        heartbeat: Heartbeat,
+        out: &mut Vec<Output>,
+    ) {
         let (term, timing) = (self.raft.term, self.timing);
-        let Some(info) = self.config.nodes.get(&from) else { return };
-        let gone: Vec<_> = heartbeat.gone.iter().filter(|(node, _)| *node != self.me).copied().collect();
+        let Some(info) = self.config.nodes.get(&from) else {
+            return;
+        };
+        let gone: Vec<_> = heartbeat
+            .gone
+            .iter()
+            .filter(|(node, _)| *node != self.me)
+            .copied()
+            .collect();
         let Some(lead) = &mut self.lead else { return };
         let peer = lead.peers.entry(from).or_default();
         if heartbeat.term == term {
-            peer.stamp = peer.stamp.max(heartbeat.stamp.filter(|stamp| *stamp <= now));
+            peer.stamp = peer
+                .stamp
+                .max(heartbeat.stamp.filter(|stamp| *stamp <= now));
             let unbound = now - heartbeat.unbound;
             peer.unbound = Some(peer.unbound.map_or(unbound, |known| known.min(unbound)));
         }
@@ -27,26 +42,45 @@ impl Membership {
             peer.incarnation = heartbeat.incarnation;
             peer.heard = Some(now);
             peer.report = Some((heartbeat.epoch, heartbeat.layer));
-            (peer.paths, peer.rates, peer.roles) = (heartbeat.paths, heartbeat.rates, heartbeat.roles);
+            (peer.paths, peer.rates, peer.roles) =
+                (heartbeat.paths, heartbeat.rates, heartbeat.roles);
         }
         let alive = info.up && info.incarnation == heartbeat.incarnation;
         for (node, upto) in gone {
-            if self.config.nodes.get(&node).is_some_and(|n| n.up && n.incarnation <= upto) {
+            if self
+                .config
+                .nodes
+                .get(&node)
+                .is_some_and(|n| n.up && n.incarnation <= upto)
+            {
                 self.gone.insert(node, upto);
             }
         }
         self.count_quorum(now);
         let Some(lead) = &self.lead else { return };
-        let leaves = lead.declaring.contains_key(&from) || lead.exclusion.banned.contains_key(&from);
+        let leaves =
+            lead.declaring.contains_key(&from) || lead.exclusion.banned.contains_key(&from);
         let may = alive && self.raft.ready && !leaves && !self.gone.contains_key(&from);
         let lease = match lead.quorum {
-            // The lease counts from `sent`, which is earlier than now. So it ends at most `lease` after `quorum`.
+            // The lease counts from `sent`, which is earlier than now. So it ends at most `lease`
+            // after `quorum`.
             Some(quorum) if may => timing.lease.saturating_sub(now.since(quorum)),
             _ => Duration::ZERO,
         };
-        let Heartbeat { incarnation, sent, .. } = heartbeat;
+        let Heartbeat {
+            incarnation, sent, ..
+        } = heartbeat;
         let (epoch, recovered) = (self.config.epoch, self.recovered());
-        let grant = Grant { term, incarnation, sent, lease, stamp: now, epoch, recovered, lossy: self.paths.told(now).to_vec() };
+        let grant = Grant {
+            term,
+            incarnation,
+            sent,
+            lease,
+            stamp: now,
+            epoch,
+            recovered,
+            lossy: self.paths.told(now).to_vec(),
+        };
         out.push(Output::Send(from, Wire::Grant(grant)));
     }
 
@@ -58,7 +92,13 @@ impl Membership {
         let quorum = if self.raft.quorums.is_empty() {
             None
         } else {
-            self.raft.majority(|node| if node == me { Some(now) } else { peers.get(&node).and_then(|p| p.stamp) })
+            self.raft.majority(|node| {
+                if node == me {
+                    Some(now)
+                } else {
+                    peers.get(&node).and_then(|p| p.stamp)
+                }
+            })
         };
         lead.quorum = lead.quorum.max(quorum);
     }
@@ -101,13 +141,31 @@ impl Membership {
             return;
         }
         let reached = |(id, info): (&NodeId, &NodeInfo)| {
-            let peer = lead.peers.get(id).and_then(|peer| Some((peer.incarnation, peer.report?)));
-            match if *id == self.me { Some((self.incarnation, own)) } else { peer } {
-                Some((incarnation, (of, layer))) if of == epoch && incarnation == info.incarnation => layer,
+            let peer = lead
+                .peers
+                .get(id)
+                .and_then(|peer| Some((peer.incarnation, peer.report?)));
+            match if *id == self.me {
+                Some((self.incarnation, own))
+            } else {
+                peer
+            } {
+                Some((incarnation, (of, layer)))
+                    if of == epoch && incarnation == info.incarnation =>
+                {
+                    layer
+                }
                 _ => Layer::None,
             }
         };
-        let layer = self.config.nodes.iter().filter(|(_, n)| n.up).map(reached).min().unwrap_or(Layer::None);
+        let layer = self
+            .config
+            .nodes
+            .iter()
+            .filter(|(_, n)| n.up)
+            .map(reached)
+            .min()
+            .unwrap_or(Layer::None);
         if layer == Layer::None {
             return;
         }
@@ -117,7 +175,11 @@ impl Membership {
         let Some(lead) = &mut self.lead else { return };
         if lead.announced != (epoch, recovered) {
             lead.announced = (epoch, recovered);
-            let others = self.config.nodes.iter().filter(|(id, n)| n.up && **id != me);
+            let others = self
+                .config
+                .nodes
+                .iter()
+                .filter(|(id, n)| n.up && **id != me);
             out.extend(others.map(|(id, _)| Output::Send(*id, Wire::Barrier { epoch, recovered })));
             lead.next_duty = Instant(0);
         }
@@ -126,20 +188,32 @@ impl Membership {
     /// No lease of an earlier leader relies on support that was given after this time.
     pub(super) fn unbound(&self, lead: &Lead) -> Instant {
         let own = self.support.before(self.raft.term);
-        let of = |node| if node == self.me { own } else { lead.peers.get(&node).and_then(|peer| peer.unbound) };
+        let of = |node| {
+            if node == self.me {
+                own
+            } else {
+                lead.peers.get(&node).and_then(|peer| peer.unbound)
+            }
+        };
         match self.raft.majority(|node| of(node).map(Reverse)) {
-            // If the process stalled since its election, other voters may have supported other leaders meanwhile.
-            Some(Reverse(unbound)) if lead.since == lead.elected => unbound.max(self.voters.1).min(lead.since),
+            // If the process stalled since its election, other voters may have supported other
+            // leaders meanwhile.
+            Some(Reverse(unbound)) if lead.since == lead.elected => {
+                unbound.max(self.voters.1).min(lead.since)
+            }
             _ => lead.since,
         }
     }
 
     /// Whether the leader still waits for the announced restart of a node.
     pub(super) fn restarts(&self, now: Instant, node: NodeId, info: &NodeInfo) -> bool {
-        self.restarting.get(&node).is_some_and(|(of, until)| *of == info.incarnation && now < *until)
+        self.restarting
+            .get(&node)
+            .is_some_and(|(of, until)| *of == info.incarnation && now < *until)
     }
 
-    /// Declares a node dead once its lease has definitely expired or its process has exited. One command covers all such nodes.
+    /// Declares a node dead once its lease has definitely expired or its process has exited. One
+    /// command covers all such nodes.
     pub(super) fn declare(&mut self, now: Instant, out: &mut Vec<Output>) {
         let timing = self.timing;
         let Some(lead) = &self.lead else { return };
@@ -149,60 +223,95 @@ impl Membership {
         if !self.raft.ready || !supported {
             return;
         }
-        // Returns how long a node has been silent, and the limit for that. A node that has sent this leader no heartbeat in its
-        // current incarnation has no lease from it. Such a node is dead when the leases of earlier leaders have expired.
+        // Returns how long a node has been silent, and the limit for that. A node that has sent
+        // this leader no heartbeat in its current incarnation has no lease from it. Such a node is
+        // dead when the leases of earlier leaders have expired.
         let silence = |id: &NodeId, incarnation: Incarnation| {
             let peer = lead.peers.get(id);
             if let Some(peer) = peer.filter(|p| p.incarnation > incarnation) {
-                // A later incarnation is running, so this one has ended. Wait a moment for the later one to come up. That
-                // takes one epoch instead of two, and the node's copies stay in sync.
+                // A later incarnation is running, so this one has ended. Wait a moment for the
+                // later one to come up. That takes one epoch instead of two, and the node's copies
+                // stay in sync.
                 return (now.since(peer.first_heard), timing.retry * 2);
             }
             let base = peer.map_or(lead.since, |p| p.up_since.max(lead.since));
-            match peer.filter(|p| p.incarnation == incarnation).and_then(|p| p.heard) {
+            match peer
+                .filter(|p| p.incarnation == incarnation)
+                .and_then(|p| p.heard)
+            {
                 Some(heard) if heard >= base => (now.since(heard), timing.dead),
                 _ => {
                     let limit = timing.surely_expired();
                     // Running nodes need a moment to find their new leader.
                     let found = now.since(base) + limit.saturating_sub(timing.dead / 2);
-                    (now.since(peer.map_or(unbound, |p| p.up_since.max(unbound))).min(found), limit)
+                    (
+                        now.since(peer.map_or(unbound, |p| p.up_since.max(unbound)))
+                            .min(found),
+                        limit,
+                    )
                 }
             }
         };
         let is_excluded = |id: &NodeId| {
-            let base = lead.peers.get(id).map_or(lead.since, |p| p.up_since.max(lead.since));
-            lead.exclusion.banned.get(id).is_some_and(|since| now.since(base.max(*since)) >= timing.surely_expired())
+            let base = lead
+                .peers
+                .get(id)
+                .map_or(lead.since, |p| p.up_since.max(lead.since));
+            lead.exclusion
+                .banned
+                .get(id)
+                .is_some_and(|since| now.since(base.max(*since)) >= timing.surely_expired())
         };
         let too_long = |id: &NodeId, incarnation: Incarnation| {
             let (silent, limit) = silence(id, incarnation);
             silent >= limit || is_excluded(id)
         };
-        let waits_for = |id: &NodeId, n: &NodeInfo| self.restarts(now, *id, n) || lead.exclusion.spared.contains(id);
-        let up = || self.config.nodes.iter().filter(|(id, n)| n.up && **id != self.me && !waits_for(id, n));
+        let waits_for = |id: &NodeId, n: &NodeInfo| {
+            self.restarts(now, *id, n) || lead.exclusion.spared.contains(id)
+        };
+        let up = || {
+            self.config
+                .nodes
+                .iter()
+                .filter(|(id, n)| n.up && **id != self.me && !waits_for(id, n))
+        };
         let is_gone = |id: &NodeId, incarnation: Incarnation| {
-            let later = lead.peers.get(id).is_some_and(|p| p.incarnation > incarnation);
+            let later = lead
+                .peers
+                .get(id)
+                .is_some_and(|p| p.incarnation > incarnation);
             !later && self.gone.get(id).is_some_and(|upto| incarnation <= *upto)
         };
         let due = up().any(|(id, n)| {
             let proposed = lead.declaring.get(id).map(|(_, at)| *at);
-            let dead = is_gone(id, n.incarnation) || too_long(id, n.incarnation) || proposed.is_some();
+            let dead =
+                is_gone(id, n.incarnation) || too_long(id, n.incarnation) || proposed.is_some();
             dead && proposed.is_none_or(|at| now.since(at) >= timing.retry)
         });
         if !due {
             return;
         }
-        // Nodes that fell silent together are declared dead together, in one epoch. Their last heartbeats may be up to one
-        // interval apart.
+        // Nodes that fell silent together are declared dead together, in one epoch. Their last
+        // heartbeats may be up to one interval apart.
         let nodes: Vec<(NodeId, Incarnation)> = up()
             .filter(|(id, n)| {
                 let (silent, limit) = silence(id, n.incarnation);
                 let expired = silent >= limit.min(timing.surely_expired());
-                lead.declaring.contains_key(id) || is_gone(id, n.incarnation) || expired || is_excluded(id)
+                lead.declaring.contains_key(id)
+                    || is_gone(id, n.incarnation)
+                    || expired
+                    || is_excluded(id)
             })
             .map(|(id, n)| (*id, n.incarnation))
             .collect();
-        for (id, incarnation) in nodes.iter().filter(|(id, _)| !lead.declaring.contains_key(id)) {
-            let why = match (is_gone(id, *incarnation), lead.exclusion.banned.contains_key(id)) {
+        for (id, incarnation) in nodes
+            .iter()
+            .filter(|(id, _)| !lead.declaring.contains_key(id))
+        {
+            let why = match (
+                is_gone(id, *incarnation),
+                lead.exclusion.banned.contains_key(id),
+            ) {
                 (true, _) => "its process is gone",
                 (_, true) => "its paths are broken or lossy",
                 _ => "it is silent",
@@ -210,7 +319,11 @@ impl Membership {
             tracing::warn!("declaring {id} dead ({incarnation}): {why}");
         }
         if let Some(lead) = &mut self.lead {
-            lead.declaring.extend(nodes.iter().map(|(id, incarnation)| (*id, (*incarnation, now))));
+            lead.declaring.extend(
+                nodes
+                    .iter()
+                    .map(|(id, incarnation)| (*id, (*incarnation, now))),
+            );
         }
         out.push(Output::Propose(Command::NodesDown { nodes }));
     }

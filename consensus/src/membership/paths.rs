@@ -1,9 +1,11 @@
 //! Tracks one node's paths to the other nodes, and decides when it may enter the cluster.
 //!
 //! Invariants:
-//! - A fault counts only for the time in which this process ran, and in which both nodes had their present incarnations.
-//! - A node that is down enters only when all nodes that are up answer it. After a partial network it also waits until its paths
-//!   have worked for a while, and that time grows if they keep breaking.
+//! - A fault counts only for the time in which this process ran, and in which both nodes had their
+//!   present incarnations.
+//! - A node that is down enters only when all nodes that are up answer it. After a partial network
+//!   it also waits until its paths have worked for a while, and that time grows if they keep
+//!   breaking.
 //!
 //! Excludes: the probes (the transport), and the choice of the nodes that must leave (`exclusion`).
 
@@ -51,7 +53,16 @@ pub(super) struct Paths {
 impl Paths {
     pub(super) fn new(me: NodeId, timing: Timing) -> Self {
         let (rates, told) = (VecMap::new(), (Vec::new(), Instant(0)));
-        Paths { me, timing, rates, told, faults: VecMap::new(), changed: VecMap::new(), awake: Instant(0), parted: None }
+        Paths {
+            me,
+            timing,
+            rates,
+            told,
+            faults: VecMap::new(),
+            changed: VecMap::new(),
+            awake: Instant(0),
+            parted: None,
+        }
     }
 
     pub(super) fn faults(&self) -> &VecMap<NodeId, PathFault> {
@@ -68,7 +79,11 @@ impl Paths {
 
     /// The lossy paths that a leader has lately named.
     pub(super) fn told(&self, now: Instant) -> &[PathLoss] {
-        if now.since(self.told.1) < self.timing.dead { &self.told.0 } else { &[] }
+        if now.since(self.told.1) < self.timing.dead {
+            &self.told.0
+        } else {
+            &[]
+        }
     }
 
     pub(super) fn on_told(&mut self, now: Instant, lossy: Vec<PathLoss>) {
@@ -78,7 +93,13 @@ impl Paths {
     /// Takes the transport's newest findings.
     pub(super) fn on_faults(&mut self, now: Instant, faults: VecMap<NodeId, PathFault>) {
         let differs = |node: &&NodeId| self.faults.get(node) != faults.get(node);
-        self.changed.extend(self.faults.keys().chain(faults.keys()).filter(differs).map(|node| (*node, now)));
+        self.changed.extend(
+            self.faults
+                .keys()
+                .chain(faults.keys())
+                .filter(differs)
+                .map(|node| (*node, now)),
+        );
         self.faults = faults;
     }
 
@@ -86,7 +107,11 @@ impl Paths {
     pub(super) fn on_config(&mut self, now: Instant, old: &Config, new: &Config) {
         self.changed.retain(|node, _| new.nodes.contains_key(node));
         for (id, info) in new.nodes.iter().filter(|(_, info)| info.up) {
-            if old.nodes.get(id).is_some_and(|old| old.up && old.incarnation == info.incarnation) {
+            if old
+                .nodes
+                .get(id)
+                .is_some_and(|old| old.up && old.incarnation == info.incarnation)
+            {
                 continue;
             }
             if *id == self.me {
@@ -97,18 +122,24 @@ impl Paths {
         }
     }
 
-    /// Notes a partial network. `stalled`: the process has not run for a while, so it could not hear its peers.
+    /// Notes a partial network. `stalled`: the process has not run for a while, so it could not
+    /// hear its peers.
     pub(super) fn tick(&mut self, now: Instant, stalled: bool, config: &Config) {
         if stalled {
             self.awake = now;
         }
-        let misses = |node: &NodeId| self.lasts(now, *node, Some(PathFault::Silent)) && is_up(config, *node);
+        let misses =
+            |node: &NodeId| self.lasts(now, *node, Some(PathFault::Silent)) && is_up(config, *node);
         if !self.faults.keys().any(misses) || self.reach(now, config).reached.is_empty() {
             return;
         }
         let doublings = match self.parted {
             Some((last, doublings)) if now.since(last) < self.timing.lease / 2 => doublings,
-            Some((last, doublings)) if now.since(last) < self.timing.dead.saturating_mul(FORGET_FACTOR) => doublings + 1,
+            Some((last, doublings))
+                if now.since(last) < self.timing.dead.saturating_mul(FORGET_FACTOR) =>
+            {
+                doublings + 1
+            }
             _ => 0,
         };
         self.parted = Some((now, doublings.min(DOUBLINGS_MAX)));
@@ -116,26 +147,58 @@ impl Paths {
 
     /// Whether a path has had this state for so long that no restart or busy moment explains it.
     fn lasts(&self, now: Instant, peer: NodeId, state: Option<PathFault>) -> bool {
-        let since = self.changed.get(&peer).map_or(self.awake, |changed| self.awake.max(*changed));
-        peer != self.me && self.faults.get(&peer).copied() == state && now.since(since) >= self.timing.lease
+        let since = self
+            .changed
+            .get(&peer)
+            .map_or(self.awake, |changed| self.awake.max(*changed));
+        peer != self.me
+            && self.faults.get(&peer).copied() == state
+            && now.since(since) >= self.timing.lease
     }
 
     fn silent(&self) -> impl Iterator<Item = NodeId> {
-        self.faults.iter().filter(|(_, fault)| **fault == PathFault::Silent).map(|(node, _)| *node)
+        self.faults
+            .iter()
+            .filter(|(_, fault)| **fault == PathFault::Silent)
+            .map(|(node, _)| *node)
     }
 
     pub(super) fn report(&self, now: Instant, config: &Config) -> PathReport {
-        let lost = self.silent().filter(|node| self.lasts(now, *node, Some(PathFault::Silent)));
-        let lost = lost.filter_map(|node| Some((node, config.nodes.get(&node)?.incarnation))).collect();
-        PathReport { silent: self.silent().collect(), lost }
+        let lost = self
+            .silent()
+            .filter(|node| self.lasts(now, *node, Some(PathFault::Silent)));
+        let lost = lost
+            .filter_map(|node| Some((node, config.nodes.get(&node)?.incarnation)))
+            .collect();
+        PathReport {
+            silent: self.silent().collect(),
+            lost,
+        }
     }
 
     pub(super) fn reach(&self, now: Instant, config: &Config) -> Reach {
-        let with = |state| config.nodes.keys().copied().filter(move |node| self.lasts(now, *node, state));
+        let with = |state| {
+            config
+                .nodes
+                .keys()
+                .copied()
+                .filter(move |node| self.lasts(now, *node, state))
+        };
         let lossy = self.rates.iter().filter(|(_, rates)| rates.loss.0 > 0);
-        let own = lossy.map(|(to, rates)| PathLoss { from: self.me, to: *to, loss: rates.loss });
+        let own = lossy.map(|(to, rates)| PathLoss {
+            from: self.me,
+            to: *to,
+            loss: rates.loss,
+        });
         Reach {
-            losses: own.chain(self.told(now).iter().filter(|path| path.from != self.me).copied()).collect(),
+            losses: own
+                .chain(
+                    self.told(now)
+                        .iter()
+                        .filter(|path| path.from != self.me)
+                        .copied(),
+                )
+                .collect(),
             reached: with(None).chain(with(Some(PathFault::NoTcp))).collect(),
             lost: with(Some(PathFault::Silent)).collect(),
             without_tcp: with(Some(PathFault::NoTcp)).collect(),
@@ -144,7 +207,9 @@ impl Paths {
 
     /// Whether this node can enter without holding the others up.
     pub(super) fn may_enter(&self, now: Instant, config: &Config) -> bool {
-        let is_calm = |(last, doublings): (Instant, u32)| now.since(last) >= self.timing.dead.saturating_mul(1 << doublings);
+        let is_calm = |(last, doublings): (Instant, u32)| {
+            now.since(last) >= self.timing.dead.saturating_mul(1 << doublings)
+        };
         self.parted.is_none_or(is_calm) && !self.silent().any(|node| is_up(config, node))
     }
 }

@@ -1,4 +1,5 @@
-//! The log as the `raft` crate reads it, and the conversions between the crate's types and the stored ones.
+//! The log as the `raft` crate reads it, and the conversions between the crate's types and the
+//! stored ones.
 //!
 //! Excludes: making it durable (`store`).
 
@@ -9,7 +10,11 @@ use raft::{GetEntriesContext, RaftState, StorageError as RaftStorageError};
 use std::collections::VecDeque;
 
 pub(super) fn hard(hs: &HardState) -> Hard {
-    Hard { term: hs.term, vote: hs.vote, commit: hs.commit }
+    Hard {
+        term: hs.term,
+        vote: hs.vote,
+        commit: hs.commit,
+    }
 }
 
 pub(super) fn from_conf_state(cs: &ConfState) -> Voters {
@@ -23,18 +28,39 @@ pub(super) fn from_conf_state(cs: &ConfState) -> Voters {
 }
 
 fn to_conf_state(voters: &Voters) -> ConfState {
-    let Voters { voters, learners, outgoing: voters_outgoing, learners_next, auto_leave } = voters.clone();
-    ConfState { voters, learners, voters_outgoing, learners_next, auto_leave, ..ConfState::default() }
+    let Voters {
+        voters,
+        learners,
+        outgoing: voters_outgoing,
+        learners_next,
+        auto_leave,
+    } = voters.clone();
+    ConfState {
+        voters,
+        learners,
+        voters_outgoing,
+        learners_next,
+        auto_leave,
+        ..ConfState::default()
+    }
 }
 
 pub(super) fn from_snapshot(snapshot: &Snapshot) -> SnapshotData {
     let meta = snapshot.get_metadata();
     let voters = from_conf_state(meta.get_conf_state());
-    SnapshotData { index: meta.index, term: meta.term, voters, machine: snapshot.data.to_vec() }
+    SnapshotData {
+        index: meta.index,
+        term: meta.term,
+        voters,
+        machine: snapshot.data.to_vec(),
+    }
 }
 
 pub(super) fn to_snapshot(data: &SnapshotData) -> Snapshot {
-    let mut snapshot = Snapshot { data: data.machine.clone().into(), ..Snapshot::default() };
+    let mut snapshot = Snapshot {
+        data: data.machine.clone().into(),
+        ..Snapshot::default()
+    };
     let meta = snapshot.mut_metadata();
     meta.index = data.index;
     meta.term = data.term;
@@ -48,7 +74,12 @@ pub(super) fn from_entry(entry: &Entry) -> LogEntry {
         EntryType::EntryConfChange => EntryKind::ConfChange,
         EntryType::EntryConfChangeV2 => EntryKind::ConfChangeV2,
     };
-    LogEntry { index: entry.index, term: entry.term, kind, data: entry.data.to_vec() }
+    LogEntry {
+        index: entry.index,
+        term: entry.term,
+        kind,
+        data: entry.data.to_vec(),
+    }
 }
 
 fn to_entry(entry: &LogEntry) -> Entry {
@@ -57,7 +88,13 @@ fn to_entry(entry: &LogEntry) -> Entry {
         EntryKind::ConfChange => EntryType::EntryConfChange,
         EntryKind::ConfChangeV2 => EntryType::EntryConfChangeV2,
     };
-    Entry { entry_type, index: entry.index, term: entry.term, data: entry.data.clone().into(), ..Entry::default() }
+    Entry {
+        entry_type,
+        index: entry.index,
+        term: entry.term,
+        data: entry.data.clone().into(),
+        ..Entry::default()
+    }
 }
 
 /// The log as the `raft` crate reads it. It is short, so all of it is in memory.
@@ -72,20 +109,42 @@ pub(super) struct Log {
 impl Log {
     pub(super) fn new(saved: &Saved) -> Result<Self, RaftError> {
         let snapshot = saved.snapshot.clone();
-        // Entries before the snapshot could serve followers that are behind, if the term before them were known. After a
-        // restart it is simpler to drop them.
-        let entries: VecDeque<Entry> = saved.entries.iter().filter(|e| e.index > snapshot.index).map(to_entry).collect();
-        if let Some((_, index)) = entries.iter().zip(snapshot.index + 1..).find(|(entry, index)| entry.index != *index) {
+        // Entries before the snapshot could serve followers that are behind, if the term before
+        // them were known. After a restart it is simpler to drop them.
+        let entries: VecDeque<Entry> = saved
+            .entries
+            .iter()
+            .filter(|e| e.index > snapshot.index)
+            .map(to_entry)
+            .collect();
+        if let Some((_, index)) = entries
+            .iter()
+            .zip(snapshot.index + 1..)
+            .find(|(entry, index)| entry.index != *index)
+        {
             return Err(RaftError(format!("entry {index} of the log is missing")));
         }
         let last = snapshot.index + entries.len() as u64;
         if saved.hard.commit > last {
-            return Err(RaftError(format!("entry {} is committed, but the log ends at {last}", saved.hard.commit)));
+            return Err(RaftError(format!(
+                "entry {} is committed, but the log ends at {last}",
+                saved.hard.commit
+            )));
         }
         let Hard { term, vote, commit } = saved.hard;
-        let hard = HardState { term, vote, commit: commit.max(snapshot.index), ..HardState::default() };
+        let hard = HardState {
+            term,
+            vote,
+            commit: commit.max(snapshot.index),
+            ..HardState::default()
+        };
         let compacted = (snapshot.index, snapshot.term);
-        Ok(Log { hard, snapshot, compacted, entries })
+        Ok(Log {
+            hard,
+            snapshot,
+            compacted,
+            entries,
+        })
     }
 
     fn last(&self) -> u64 {
@@ -119,10 +178,19 @@ impl Log {
 
 impl raft::Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState { hard_state: self.hard.clone(), conf_state: to_conf_state(&self.snapshot.voters) })
+        Ok(RaftState {
+            hard_state: self.hard.clone(),
+            conf_state: to_conf_state(&self.snapshot.voters),
+        })
     }
 
-    fn entries(&self, low: u64, high: u64, max: impl Into<Option<u64>>, _: GetEntriesContext) -> raft::Result<Vec<Entry>> {
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max: impl Into<Option<u64>>,
+        _: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
         if low <= self.compacted.0 {
             return Err(raft::Error::Store(RaftStorageError::Compacted));
         }
@@ -130,7 +198,11 @@ impl raft::Storage for Log {
             return Err(raft::Error::Store(RaftStorageError::Unavailable));
         }
         let at = |index: u64| (index - self.compacted.0 - 1) as usize;
-        let mut entries: Vec<Entry> = self.entries.range(at(low)..at(high.max(low))).cloned().collect();
+        let mut entries: Vec<Entry> = self
+            .entries
+            .range(at(low)..at(high.max(low)))
+            .cloned()
+            .collect();
         raft::util::limit_size(&mut entries, max.into());
         Ok(entries)
     }
@@ -142,9 +214,13 @@ impl raft::Storage for Log {
         if index == self.snapshot.index {
             return Ok(self.snapshot.term);
         }
-        let at = index.checked_sub(self.compacted.0 + 1).ok_or(raft::Error::Store(RaftStorageError::Compacted))?;
+        let at = index
+            .checked_sub(self.compacted.0 + 1)
+            .ok_or(raft::Error::Store(RaftStorageError::Compacted))?;
         let entry = usize::try_from(at).ok().and_then(|at| self.entries.get(at));
-        entry.map(|e| e.term).ok_or(raft::Error::Store(RaftStorageError::Unavailable))
+        entry
+            .map(|e| e.term)
+            .ok_or(raft::Error::Store(RaftStorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -157,7 +233,9 @@ impl raft::Storage for Log {
 
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         if self.snapshot.index < request_index || self.snapshot.index == 0 {
-            return Err(raft::Error::Store(RaftStorageError::SnapshotTemporarilyUnavailable));
+            return Err(raft::Error::Store(
+                RaftStorageError::SnapshotTemporarilyUnavailable,
+            ));
         }
         Ok(to_snapshot(&self.snapshot))
     }

@@ -1,11 +1,16 @@
-//! Decides how the cluster continues if too many nodes have lost their Raft state to readmit each other.
+//! Decides how the cluster continues if too many nodes have lost their Raft state to readmit each
+//! other.
 //!
-//! Such nodes exchange [`Report`]s. One of them begins a new log with the configuration on its disks (`refound`), but only if:
-//! - Every member of that configuration has answered. An absent one could know a later configuration.
+//! Such nodes exchange [`Report`]s. One of them begins a new log with the configuration on its
+//! disks (`refound`), but only if:
+//! - Every member of that configuration has answered. An absent one could know a later
+//!   configuration.
 //! - No store is as new as the disks. Only its log could tell what the cluster has committed since.
-//! - Every disk in service carries that configuration, and no label shows a later one. So no write has depended on a later one.
+//! - Every disk in service carries that configuration, and no label shows a later one. So no write
+//!   has depended on a later one.
 //!
-//! The new log keeps all voters. So it counts only once a majority has elected its author, and an outdated report splits nothing.
+//! The new log keeps all voters. So it counts only once a majority has elected its author, and an
+//! outdated report splits nothing.
 
 use super::digest;
 use cluster::VecMap;
@@ -20,7 +25,8 @@ use std::cmp::Reverse;
 pub struct OnDisks {
     /// The newest configuration that they carry.
     pub config: Option<Config>,
-    /// The newest epoch in their labels. A disk takes part in an epoch only when the node's store has recorded it.
+    /// The newest epoch in their labels. A disk takes part in an epoch only when the node's store
+    /// has recorded it.
     pub epoch: Epoch,
     copies: VecMap<[u8; 16], DiskCopy>,
 }
@@ -43,8 +49,19 @@ impl OnDisks {
         self.epoch = self.epoch.max(epoch);
         let Some(config) = config else { return };
         let is_last = epoch <= config.epoch && mirror.0 < config.next.mirror;
-        self.copies.insert(uuid, DiskCopy { rank: config.rank(), hash: hash(&config).filter(|_| is_last) });
-        self.config = self.config.take().into_iter().chain([config]).max_by_key(Config::rank);
+        self.copies.insert(
+            uuid,
+            DiskCopy {
+                rank: config.rank(),
+                hash: hash(&config).filter(|_| is_last),
+            },
+        );
+        self.config = self
+            .config
+            .take()
+            .into_iter()
+            .chain([config])
+            .max_by_key(Config::rank);
     }
 }
 
@@ -61,8 +78,16 @@ pub struct Report {
 
 impl Report {
     pub(super) fn new(memory: u32, store: Option<&Config>, disks: &OnDisks) -> Report {
-        let disks = if store.is_some() { VecMap::new() } else { disks.copies.clone() };
-        Report { memory, store: store.map(Config::rank), disks }
+        let disks = if store.is_some() {
+            VecMap::new()
+        } else {
+            disks.copies.clone()
+        };
+        Report {
+            memory,
+            store: store.map(Config::rank),
+            disks,
+        }
     }
 
     /// Whether the node has lost its Raft state.
@@ -72,7 +97,8 @@ impl Report {
 
     /// The rank of the newest configuration that the node knows.
     pub fn rank(&self) -> Option<Rank> {
-        self.store.or_else(|| self.disks.values().map(|copy| copy.rank).max())
+        self.store
+            .or_else(|| self.disks.values().map(|copy| copy.rank).max())
     }
 }
 
@@ -87,36 +113,71 @@ pub enum Verdict {
     Wait(LostState),
 }
 
-/// Judges the reports of all nodes that answer, this node included. `config` is the newest one that this node has.
+/// Judges the reports of all nodes that answer, this node included. `config` is the newest one that
+/// this node has.
 pub fn judge(config: Option<&Config>, reports: &VecMap<NodeId, Report>) -> Verdict {
-    let Some(config) = config else { return Verdict::Wait(LostState::default()) };
-    let name = |node: &NodeId| config.nodes.get(node).map_or_else(|| node.to_string(), |info| info.name.clone());
-    let (lost, stored): (Vec<&NodeId>, Vec<_>) = reports.keys().partition(|node| reports[node].is_lost());
-    let voters = config.nodes.iter().filter(|(_, info)| info.voter).map(|(node, _)| node);
-    let decide = |nodes: &[&NodeId]| 2 * voters.clone().filter(|node| nodes.contains(node)).count() > voters.clone().count();
-    let newest = reports.iter().max_by_key(|(node, report)| (report.rank(), report.store, Reverse(**node)));
+    let Some(config) = config else {
+        return Verdict::Wait(LostState::default());
+    };
+    let name = |node: &NodeId| {
+        config
+            .nodes
+            .get(node)
+            .map_or_else(|| node.to_string(), |info| info.name.clone())
+    };
+    let (lost, stored): (Vec<&NodeId>, Vec<_>) =
+        reports.keys().partition(|node| reports[node].is_lost());
+    let voters = config
+        .nodes
+        .iter()
+        .filter(|(_, info)| info.voter)
+        .map(|(node, _)| node);
+    let decide = |nodes: &[&NodeId]| {
+        2 * voters.clone().filter(|node| nodes.contains(node)).count() > voters.clone().count()
+    };
+    let newest = reports
+        .iter()
+        .max_by_key(|(node, report)| (report.rank(), report.store, Reverse(**node)));
     let has_usable_store = newest.is_some_and(|(_, report)| !report.is_lost());
     if has_usable_store && decide(&stored) {
         return Verdict::Readmit;
     }
-    let silent: Vec<String> = config.nodes.keys().filter(|node| !reports.contains_key(node)).map(name).collect();
+    let silent: Vec<String> = config
+        .nodes
+        .keys()
+        .filter(|node| !reports.contains_key(node))
+        .map(name)
+        .collect();
     let obstacle = if !silent.is_empty() {
         Obstacle::Silent(silent)
     } else if has_usable_store || !decide(&lost) {
         Obstacle::Stores(stored.into_iter().map(name).collect())
     } else {
-        let wanted = DiskCopy { rank: config.rank(), hash: hash(config) };
-        let carries = |node: NodeId, uuid| reports.get(&node).is_some_and(|report| report.disks.get(uuid) == Some(&wanted));
+        let wanted = DiskCopy {
+            rank: config.rank(),
+            hash: hash(config),
+        };
+        let carries = |node: NodeId, uuid| {
+            reports
+                .get(&node)
+                .is_some_and(|report| report.disks.get(uuid) == Some(&wanted))
+        };
         let in_service = || config.disks.values().filter(|disk| !disk.is_out());
         let agree = in_service().all(|disk| carries(disk.node, &disk.uuid))
-            && reports.values().all(|report| report.rank() <= Some(wanted.rank));
+            && reports
+                .values()
+                .all(|report| report.rank() <= Some(wanted.rank));
         match in_service().map(|disk| disk.node).min() {
             Some(first) if agree => return Verdict::Refound(first),
             _ => Obstacle::DisksDiffer,
         }
     };
     let newest = newest.map(|(node, _)| name(node)).unwrap_or_default();
-    Verdict::Wait(LostState { lost: lost.into_iter().map(name).collect(), obstacle, newest })
+    Verdict::Wait(LostState {
+        lost: lost.into_iter().map(name).collect(),
+        obstacle,
+        newest,
+    })
 }
 
 #[cfg(test)]
@@ -131,11 +192,17 @@ mod tests {
         let mut config = test_config(3, 2, 1 << 14);
         config.disks.remove(&DiskId(3));
         config.mirrors.retain(|id, _| id.0 == 1);
-        Config { epoch: Epoch(5), ..config }
+        Config {
+            epoch: Epoch(5),
+            ..config
+        }
     }
 
     fn at(epoch: u64) -> Config {
-        Config { epoch: Epoch(epoch), ..config() }
+        Config {
+            epoch: Epoch(epoch),
+            ..config()
+        }
     }
 
     fn labelled(disk: u8, epoch: u64, mirror: u32, config: Option<Config>) -> Report {
@@ -158,59 +225,114 @@ mod tests {
 
     /// The verdict of n1.
     fn verdict(config: &Config, reports: &[Report]) -> Verdict {
-        judge(Some(config), &(1..).map(NodeId).zip(reports.iter().cloned()).collect())
+        judge(
+            Some(config),
+            &(1..).map(NodeId).zip(reports.iter().cloned()).collect(),
+        )
     }
 
     #[track_caller]
     fn waits(others: &[Report], obstacle: Obstacle, newest: &str) {
-        let Verdict::Wait(found) = verdict(&config(), &[&[lost(1, config())], others].concat()) else { panic!("n1 continues") };
+        let Verdict::Wait(found) = verdict(&config(), &[&[lost(1, config())], others].concat())
+        else {
+            panic!("n1 continues")
+        };
         assert_eq!((found.obstacle, &*found.newest), (obstacle, newest));
     }
 
     #[test]
     fn equal_disks_continue_the_cluster() {
         for witness in [empty(), stored(4)] {
-            assert_eq!(verdict(&config(), &[lost(1, config()), lost(2, config()), witness]), Verdict::Refound(NodeId(1)));
+            assert_eq!(
+                verdict(&config(), &[lost(1, config()), lost(2, config()), witness]),
+                Verdict::Refound(NodeId(1))
+            );
         }
     }
 
     #[test]
     fn an_absent_witness_stops_the_others() {
-        waits(&[lost(2, config())], Obstacle::Silent(vec!["n3".into()]), "n1");
+        waits(
+            &[lost(2, config())],
+            Obstacle::Silent(vec!["n3".into()]),
+            "n1",
+        );
     }
 
     #[test]
     fn stores_come_before_the_disks() {
-        waits(&[lost(2, config()), stored(5)], Obstacle::Stores(vec!["n3".into()]), "n3");
-        waits(&[stored(4), stored(4)], Obstacle::Stores(vec!["n2".into(), "n3".into()]), "n1");
-        assert_eq!(verdict(&config(), &[lost(1, config()), stored(4), stored(5)]), Verdict::Readmit);
+        waits(
+            &[lost(2, config()), stored(5)],
+            Obstacle::Stores(vec!["n3".into()]),
+            "n3",
+        );
+        waits(
+            &[stored(4), stored(4)],
+            Obstacle::Stores(vec!["n2".into(), "n3".into()]),
+            "n1",
+        );
+        assert_eq!(
+            verdict(&config(), &[lost(1, config()), stored(4), stored(5)]),
+            Verdict::Readmit
+        );
     }
 
     #[test]
     fn one_deviating_disk_stops_the_cluster() {
         let mut same_epoch = config();
-        same_epoch.apply(&Command::TokenAdd { hash: [1; 32], expires_unix: 1 });
-        let (later_epoch, later_mirror) = (labelled(2, 6, 1, Some(config())), labelled(2, 5, 4, Some(config())));
-        for second in [lost(2, at(4)), lost(2, same_epoch), later_epoch, later_mirror, labelled(2, 5, 1, None), empty()] {
+        same_epoch.apply(&Command::TokenAdd {
+            hash: [1; 32],
+            expires_unix: 1,
+        });
+        let (later_epoch, later_mirror) = (
+            labelled(2, 6, 1, Some(config())),
+            labelled(2, 5, 4, Some(config())),
+        );
+        for second in [
+            lost(2, at(4)),
+            lost(2, same_epoch),
+            later_epoch,
+            later_mirror,
+            labelled(2, 5, 1, None),
+            empty(),
+        ] {
             waits(&[second, empty()], Obstacle::DisksDiffer, "n1");
         }
         waits(&[lost(2, at(6)), empty()], Obstacle::DisksDiffer, "n2");
-        waits(&[lost(2, config()), lost(9, at(6))], Obstacle::DisksDiffer, "n3");
+        waits(
+            &[lost(2, config()), lost(9, at(6))],
+            Obstacle::DisksDiffer,
+            "n3",
+        );
     }
 
     #[test]
     fn a_snapshot_makes_a_configuration_newer() {
         let mut later = config();
-        later.snapshots.entry(cluster::FsId(1)).or_default().add(1, cluster::config::Title::default());
-        waits(&[lost(2, later.clone()), empty()], Obstacle::DisksDiffer, "n2");
+        later
+            .snapshots
+            .entry(cluster::FsId(1))
+            .or_default()
+            .add(1, cluster::config::Title::default());
+        waits(
+            &[lost(2, later.clone()), empty()],
+            Obstacle::DisksDiffer,
+            "n2",
+        );
         let reports = [lost(1, later.clone()), stored(5), stored(5)];
-        assert!(matches!(verdict(&later, &reports), Verdict::Wait(_)), "the stores would forget the snapshot");
+        assert!(
+            matches!(verdict(&later, &reports), Verdict::Wait(_)),
+            "the stores would forget the snapshot"
+        );
     }
 
     #[test]
     fn failed_disks_need_not_agree() {
         let mut config = config();
         config.disks.get_mut(&DiskId(1)).unwrap().health = DiskHealth::Failed;
-        assert_eq!(verdict(&config, &[lost(1, at(3)), lost(2, config.clone()), empty()]), Verdict::Refound(NodeId(2)));
+        assert_eq!(
+            verdict(&config, &[lost(1, at(3)), lost(2, config.clone()), empty()]),
+            Verdict::Refound(NodeId(2))
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! Restores the cluster from one node, after a majority of the voters was lost for good, or has lost its Raft state.
+//! Restores the cluster from one node, after a majority of the voters was lost for good, or has
+//! lost its Raft state.
 //!
 //! Invariants:
 //! - This node keeps every entry of its log, because the lost majority may have committed it.
-//! - The new state is newer, by term and by index, than the log of any other survivor. So every survivor adopts it.
+//! - The new state is newer, by term and by index, than the log of any other survivor. So every
+//!   survivor adopts it.
 
 use super::lost::Report;
 use super::{RaftError, decode_machine, encode_machine, voter};
@@ -16,7 +18,8 @@ use cluster::ids::{Epoch, NodeId};
 const LEAP: u64 = 1 << 20;
 /// More terms and entries than there ever were in a log that was never lost.
 const FAR: u64 = 1 << 40;
-/// More epochs than the lost majority can have begun. Block versions have only 24 bits for the epoch.
+/// More epochs than the lost majority can have begun. Block versions have only 24 bits for the
+/// epoch.
 const EPOCHS: u64 = 1 << 14;
 /// More nodes, disks, mirrors or file systems than the lost majority can have added.
 const NUMBERS: u32 = 100;
@@ -32,12 +35,25 @@ pub fn newest(saved: &Saved) -> Result<Config, RaftError> {
 pub(crate) fn with_config(saved: &Saved, config: Config) -> Option<Saved> {
     let end = beyond(&config);
     let machine = encode_machine(&Machine::new(config))?;
-    let snapshot = SnapshotData { index: end, term: end, voters: Voters::default(), machine };
-    let hard = Hard { term: end, ..Hard::default() };
-    Some(Saved { snapshot, hard, ..saved.clone() })
+    let snapshot = SnapshotData {
+        index: end,
+        term: end,
+        voters: Voters::default(),
+        machine,
+    };
+    let hard = Hard {
+        term: end,
+        ..Hard::default()
+    };
+    Some(Saved {
+        snapshot,
+        hard,
+        ..saved.clone()
+    })
 }
 
-/// A term and an index beyond the lost log of this configuration. That log may follow an earlier loss, which was many epochs ago.
+/// A term and an index beyond the lost log of this configuration. That log may follow an earlier
+/// loss, which was many epochs ago.
 fn beyond(config: &Config) -> u64 {
     FAR + config.epoch.0.min(FAR) * LEAP
 }
@@ -46,28 +62,52 @@ fn beyond(config: &Config) -> u64 {
 fn skip_numbers(config: &mut Config) {
     config.epoch = Epoch(config.epoch.0 + EPOCHS);
     let next = &mut config.next;
-    for number in [&mut next.node, &mut next.disk, &mut next.mirror, &mut next.fs] {
+    for number in [
+        &mut next.node,
+        &mut next.disk,
+        &mut next.mirror,
+        &mut next.fs,
+    ] {
         *number += NUMBERS;
     }
-    // A later snapshot with the number of a lost one would show the blocks that the disks have kept for that one.
-    for fs in config.filesystems.keys().filter(|_| config.level >= Level::SNAPSHOTS) {
+    // A later snapshot with the number of a lost one would show the blocks that the disks have kept
+    // for that one.
+    for fs in config
+        .filesystems
+        .keys()
+        .filter(|_| config.level >= Level::SNAPSHOTS)
+    {
         let snapshots = config.snapshots.entry(*fs).or_default();
         snapshots.made.0 = snapshots.made.0.saturating_add(SNAPSHOT_POINTS);
         snapshots.revision += u64::from(SNAPSHOT_POINTS);
     }
 }
 
-/// Builds the beginning of a new log for all members, with the Raft states that they have reported. Its author needs a vote.
-pub(super) fn with_all(mut config: Config, me: NodeId, reports: &VecMap<NodeId, Report>) -> Option<SnapshotData> {
+/// Builds the beginning of a new log for all members, with the Raft states that they have reported.
+/// Its author needs a vote.
+pub(super) fn with_all(
+    mut config: Config,
+    me: NodeId,
+    reports: &VecMap<NodeId, Report>,
+) -> Option<SnapshotData> {
     let (end, mut voters) = (beyond(&config), Voters::default());
     for (id, node) in &mut config.nodes {
         node.memory = reports.get(id)?.memory;
         node.voter |= *id == me;
-        let set = if node.voter { &mut voters.voters } else { &mut voters.learners };
+        let set = if node.voter {
+            &mut voters.voters
+        } else {
+            &mut voters.learners
+        };
         set.push(voter(*id, node.memory));
     }
     skip_numbers(&mut config);
-    Some(SnapshotData { index: end, term: end, voters, machine: encode_machine(&Machine::new(config))? })
+    Some(SnapshotData {
+        index: end,
+        term: end,
+        voters,
+        machine: encode_machine(&Machine::new(config))?,
+    })
 }
 
 fn machine(saved: &Saved) -> Result<Machine, RaftError> {
@@ -75,9 +115,13 @@ fn machine(saved: &Saved) -> Result<Machine, RaftError> {
         return Err(RaftError("this node has never been a member".into()));
     }
     let mut machine = decode_machine(&saved.snapshot.machine)?;
-    let later = saved.entries.iter().filter(|entry| entry.index > saved.snapshot.index);
+    let later = saved
+        .entries
+        .iter()
+        .filter(|entry| entry.index > saved.snapshot.index);
     for entry in later.filter(|entry| entry.kind == EntryKind::Normal && !entry.data.is_empty()) {
-        let request: Request = postcard::from_bytes(&entry.data).map_err(|e| RaftError(e.to_string()))?;
+        let request: Request =
+            postcard::from_bytes(&entry.data).map_err(|e| RaftError(e.to_string()))?;
         machine.apply(&request);
     }
     Ok(machine)
@@ -94,29 +138,60 @@ pub fn refound(saved: &Saved, me: NodeId) -> Result<Batch, RaftError> {
         return Err(RaftError("this node was removed from the cluster".into()));
     }
     config.go_on_with(me);
-    config.nodes.entry(me).and_modify(|node| node.memory = saved.memory);
-    // The lost majority may have taken its first snapshot. Each release that knows calls also knows snapshots.
+    config
+        .nodes
+        .entry(me)
+        .and_modify(|node| node.memory = saved.memory);
+    // The lost majority may have taken its first snapshot. Each release that knows calls also knows
+    // snapshots.
     if config.level >= Level::CALLS {
         config.level = config.level.max(Level::SNAPSHOTS);
     }
     skip_numbers(config);
-    let last = saved.entries.last().map_or(0, |entry| entry.index).max(saved.snapshot.index);
+    let last = saved
+        .entries
+        .last()
+        .map_or(0, |entry| entry.index)
+        .max(saved.snapshot.index);
     let (index, term) = (last + LEAP, saved.hard.term + LEAP);
-    let machine = encode_machine(&machine).ok_or_else(|| RaftError("it cannot be written".into()))?;
-    let voters = Voters { voters: vec![voter(me, saved.memory)], ..Voters::default() };
-    let snapshot = SnapshotData { index, term, voters, machine };
-    let hard = Hard { term, vote: 0, commit: index };
-    Ok(Batch { snapshot: Some(snapshot), reset_log: true, compact_to: Some(index), hard: Some(hard), ..Batch::default() })
+    let machine =
+        encode_machine(&machine).ok_or_else(|| RaftError("it cannot be written".into()))?;
+    let voters = Voters {
+        voters: vec![voter(me, saved.memory)],
+        ..Voters::default()
+    };
+    let snapshot = SnapshotData {
+        index,
+        term,
+        voters,
+        machine,
+    };
+    let hard = Hard {
+        term,
+        vote: 0,
+        commit: index,
+    };
+    Ok(Batch {
+        snapshot: Some(snapshot),
+        reset_log: true,
+        compact_to: Some(index),
+        hard: Some(hard),
+        ..Batch::default()
+    })
 }
 
-/// Whether a node whose store has this configuration must become a new voter. `seen` is the newest epoch on its disks.
+/// Whether a node whose store has this configuration must become a new voter. `seen` is the newest
+/// epoch on its disks.
 pub fn is_outdated(config: &Config, me: NodeId, seen: Epoch) -> bool {
     seen > config.epoch && others_vote(config, me)
 }
 
 /// Whether any other node could admit this one as a new voter.
 pub(crate) fn others_vote(config: &Config, me: NodeId) -> bool {
-    config.nodes.iter().any(|(id, node)| *id != me && node.voter)
+    config
+        .nodes
+        .iter()
+        .any(|(id, node)| *id != me && node.voter)
 }
 
 #[cfg(test)]
@@ -126,9 +201,17 @@ mod tests {
 
     #[test]
     fn survivors_skip_even_the_first_snapshot() {
-        let config = Config { level: Level::CALLS, ..test_config(3, 2, 1 << 14) };
+        let config = Config {
+            level: Level::CALLS,
+            ..test_config(3, 2, 1 << 14)
+        };
         let batch = refound(&with_config(&Saved::default(), config).unwrap(), NodeId(1)).unwrap();
-        let config = decode_machine(&batch.snapshot.unwrap().machine).unwrap().config;
-        assert_eq!(config.snapshots_of(cluster::FsId(1)).made.0, SNAPSHOT_POINTS);
+        let config = decode_machine(&batch.snapshot.unwrap().machine)
+            .unwrap()
+            .config;
+        assert_eq!(
+            config.snapshots_of(cluster::FsId(1)).made.0,
+            SNAPSHOT_POINTS
+        );
     }
 }

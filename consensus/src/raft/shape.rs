@@ -1,7 +1,8 @@
 //! Checks the shape of a protobuf message before the `protobuf` crate parses it.
 //!
-//! That crate skips unknown *groups* by recursion without a limit, so a small message can overflow the stack
-//! (RUSTSEC-2024-0437). Raft's messages have no groups, and this check refuses all that do.
+//! That crate skips unknown *groups* by recursion without a limit, so a small message can overflow
+//! the stack (RUSTSEC-2024-0437). Raft's messages have no groups, and this check refuses all that
+//! do.
 
 use protobuf::Message as _;
 use raft::eraftpb::{EntryType, Message};
@@ -15,7 +16,8 @@ const MESSAGE: Shape = Shape(&[(7, FLAT), (9, Shape(&[(2, Shape(&[(1, FLAT)]))])
 /// The single changes.
 const CONF_CHANGE_V2: Shape = Shape(&[(2, FLAT)]);
 
-/// Parses a message from another node. The changes of the voters in its entries are then safe to parse, too.
+/// Parses a message from another node. The changes of the voters in its entries are then safe to
+/// parse, too.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Message, String> {
     let malformed = || "it is cut off, or has a field of a forbidden type".to_owned();
     check(bytes, &MESSAGE).ok_or_else(malformed)?;
@@ -24,7 +26,9 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Message, String> {
         match entry.get_entry_type() {
             EntryType::EntryNormal => {}
             EntryType::EntryConfChange => check(&entry.data, &FLAT).ok_or_else(malformed)?,
-            EntryType::EntryConfChangeV2 => check(&entry.data, &CONF_CHANGE_V2).ok_or_else(malformed)?,
+            EntryType::EntryConfChangeV2 => {
+                check(&entry.data, &CONF_CHANGE_V2).ok_or_else(malformed)?
+            }
         }
     }
     Ok(message)
@@ -54,7 +58,9 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let length = bytes.iter().take(10).position(|byte| byte & 0x80 == 0)? + 1;
     let (digits, rest) = bytes.split_at(length);
     *bytes = rest;
-    digits.iter().rev().try_fold(0u64, |value, digit| Some(value.checked_mul(0x80)? | u64::from(digit & 0x7f)))
+    digits.iter().rev().try_fold(0u64, |value, digit| {
+        Some(value.checked_mul(0x80)? | u64::from(digit & 0x7f))
+    })
 }
 
 #[cfg(test)]
@@ -65,7 +71,10 @@ mod tests {
     fn field(number: u32, body: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut stream = protobuf::CodedOutputStream::vec(&mut bytes);
-        stream.write_bytes(number, body).and_then(|()| stream.flush()).unwrap();
+        stream
+            .write_bytes(number, body)
+            .and_then(|()| stream.flush())
+            .unwrap();
         drop(stream);
         bytes
     }
@@ -74,10 +83,25 @@ mod tests {
     fn nested_groups_are_refused_everywhere() {
         // Each pair of bytes opens a group in the unknown field 20.
         let groups = [0xa3, 0x01].repeat(1 << 19);
-        let within = |path: &[u32]| path.iter().rev().fold(groups.clone(), |body, number| field(*number, &body));
+        let within = |path: &[u32]| {
+            path.iter()
+                .rev()
+                .fold(groups.clone(), |body, number| field(*number, &body))
+        };
         let entry = |entry_type, data: Vec<u8>| {
-            let entries = vec![Entry { entry_type, data: data.into(), ..Entry::default() }].into();
-            Message { entries, term: u64::MAX, ..Message::default() }.write_to_bytes().unwrap()
+            let entries = vec![Entry {
+                entry_type,
+                data: data.into(),
+                ..Entry::default()
+            }]
+            .into();
+            Message {
+                entries,
+                term: u64::MAX,
+                ..Message::default()
+            }
+            .write_to_bytes()
+            .unwrap()
         };
         for path in [&[][..], &[7], &[9], &[9, 2], &[9, 2, 1]] {
             assert!(parse(&within(path)).is_err(), "{path:?}");
@@ -85,7 +109,10 @@ mod tests {
         assert!(parse(&entry(EntryType::EntryConfChange, within(&[]))).is_err());
         assert!(parse(&entry(EntryType::EntryConfChangeV2, within(&[2]))).is_err());
         assert_eq!(
-            parse(&entry(EntryType::EntryNormal, within(&[]))).unwrap().entries[0].data,
+            parse(&entry(EntryType::EntryNormal, within(&[])))
+                .unwrap()
+                .entries[0]
+                .data,
             groups,
             "a request is only bytes"
         );

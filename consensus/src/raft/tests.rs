@@ -20,13 +20,25 @@ struct Net {
     answers: Vec<(u32, u64, Applied)>,
 }
 
-const TIMING: RaftTiming = RaftTiming { election_ticks: 10, heartbeat_ticks: 2 };
+const TIMING: RaftTiming = RaftTiming {
+    election_ticks: 10,
+    heartbeat_ticks: 2,
+};
 
 fn first_config() -> Config {
     let mut config = Config::default();
-    config.apply(&Command::Init { cluster: [1; 16], name: "c".into() });
-    config.apply(&Command::NodeJoin { name: "n1".into(), addr: "h1:1".into() });
-    config.apply(&Command::SetVoter { node: NodeId(1), voter: true });
+    config.apply(&Command::Init {
+        cluster: [1; 16],
+        name: "c".into(),
+    });
+    config.apply(&Command::NodeJoin {
+        name: "n1".into(),
+        addr: "h1:1".into(),
+    });
+    config.apply(&Command::SetVoter {
+        node: NodeId(1),
+        voter: true,
+    });
     config
 }
 
@@ -52,7 +64,8 @@ impl Net {
     fn start(&mut self, id: u32) {
         self.unsaved.remove(&id);
         let saved = self.stores.entry(id).or_default();
-        self.cores.insert(id, RaftCore::new(NodeId(id), saved, TIMING, 5).unwrap());
+        self.cores
+            .insert(id, RaftCore::new(NodeId(id), saved, TIMING, 5).unwrap());
         self.work(id);
     }
 
@@ -61,15 +74,22 @@ impl Net {
             let core = self.cores.get_mut(&id).unwrap();
             let unsaved = self.unsaved.entry(id).or_default();
             while let Some(work) = core.poll() {
-                self.queue.extend(work.send.into_iter().map(|(to, wire)| (id, to, wire)));
+                self.queue
+                    .extend(work.send.into_iter().map(|(to, wire)| (id, to, wire)));
                 unsaved.extend(work.save);
-                self.answers.extend(work.answers.into_iter().map(|(_, _, number, applied)| (id, number, applied)));
+                self.answers.extend(
+                    work.answers
+                        .into_iter()
+                        .map(|(_, _, number, applied)| (id, number, applied)),
+                );
                 core.check_invariants();
             }
             if self.slow.as_mut().is_some_and(|rng| !rng.one_in(3)) {
                 return;
             }
-            let Some(batch) = unsaved.pop_front() else { return };
+            let Some(batch) = unsaved.pop_front() else {
+                return;
+            };
             self.stores.get_mut(&id).unwrap().apply(batch);
             core.saved();
         }
@@ -85,11 +105,17 @@ impl Net {
                 self.work(id);
             }
             while let Some((from, to, wire)) = self.queue.pop_front() {
-                if self.cut.contains(&from) || self.cut.contains(&to.0) || !self.cores.contains_key(&to.0) {
+                if self.cut.contains(&from)
+                    || self.cut.contains(&to.0)
+                    || !self.cores.contains_key(&to.0)
+                {
                     continue;
                 }
                 if let RaftWire::Raft(bytes) = wire {
-                    self.cores.get_mut(&to.0).unwrap().step(NodeId(from), &bytes);
+                    self.cores
+                        .get_mut(&to.0)
+                        .unwrap()
+                        .step(NodeId(from), &bytes);
                     self.work(to.0);
                 }
             }
@@ -97,14 +123,24 @@ impl Net {
     }
 
     fn leader(&self) -> Option<u32> {
-        let mut leaders: Vec<_> = self.cores.iter().filter(|(id, c)| c.status().leading && !self.cut.contains(id)).collect();
+        let mut leaders: Vec<_> = self
+            .cores
+            .iter()
+            .filter(|(id, c)| c.status().leading && !self.cut.contains(id))
+            .collect();
         leaders.sort_by_key(|(_, c)| c.status().term);
         leaders.last().map(|(id, _)| **id)
     }
 
     fn propose(&mut self, number: u64, command: Command) {
         let leader = self.leader().unwrap();
-        let request = Request { origin: NodeId(1), life: Incarnation(1), number, done: 0, command };
+        let request = Request {
+            origin: NodeId(1),
+            life: Incarnation(1),
+            number,
+            done: 0,
+            command,
+        };
         assert!(self.cores.get_mut(&leader).unwrap().propose(&request));
         self.work(leader);
         self.run(5);
@@ -112,13 +148,23 @@ impl Net {
 
     /// A node loses its saved state and restarts.
     fn forget(&mut self, id: u32, memory: u32) {
-        self.stores.insert(id, Saved { memory, ..Saved::default() });
+        self.stores.insert(
+            id,
+            Saved {
+                memory,
+                ..Saved::default()
+            },
+        );
         self.start(id);
     }
 
     /// Nodes that lost their Raft state ask the leader, if there is one, to let them back in.
     fn reintroduce(&mut self, number: u64) {
-        let commands: Vec<Command> = self.cores.values().filter_map(RaftCore::reintroduction).collect();
+        let commands: Vec<Command> = self
+            .cores
+            .values()
+            .filter_map(RaftCore::reintroduction)
+            .collect();
         for (command, number) in commands.into_iter().zip(number..) {
             if self.leader().is_some() {
                 self.propose(number, command);
@@ -129,19 +175,34 @@ impl Net {
     fn grow(&mut self) {
         self.run(30);
         for n in 2..=3u32 {
-            self.propose(u64::from(n), Command::NodeJoin { name: format!("n{n}"), addr: format!("h{n}:1") });
+            self.propose(
+                u64::from(n),
+                Command::NodeJoin {
+                    name: format!("n{n}"),
+                    addr: format!("h{n}:1"),
+                },
+            );
             self.start(n);
         }
         self.run(10);
         for n in 2..=3 {
-            self.propose(10 + u64::from(n), Command::SetVoter { node: NodeId(n), voter: true });
+            self.propose(
+                10 + u64::from(n),
+                Command::SetVoter {
+                    node: NodeId(n),
+                    voter: true,
+                },
+            );
         }
         self.run(20);
     }
 }
 
 fn quorum(nodes: &[u32]) -> Quorum {
-    Quorum { nodes: nodes.iter().copied().map(NodeId).collect(), lost: 0 }
+    Quorum {
+        nodes: nodes.iter().copied().map(NodeId).collect(),
+        lost: 0,
+    }
 }
 
 #[test]
@@ -153,20 +214,40 @@ fn nodes_without_raft_state_never_vote() {
     let (behind, forgets) = (others[0], others[1]);
     net.cut.insert(behind);
     // Only the leader and the node that will lose its state have this entry.
-    net.propose(40, Command::NodeJoin { name: "new".into(), addr: "new:1".into() });
+    net.propose(
+        40,
+        Command::NodeJoin {
+            name: "new".into(),
+            addr: "new:1".into(),
+        },
+    );
     net.forget(forgets, 7);
     net.cut = BTreeSet::from([leader]);
     net.run(100);
-    assert_eq!(net.leader(), None, "two nodes without the entry elected a leader");
+    assert_eq!(
+        net.leader(),
+        None,
+        "two nodes without the entry elected a leader"
+    );
 
     net.cut.clear();
     net.run(60);
-    assert!(net.cores[&forgets].machine().config.nodes.is_empty(), "the leader still addresses the lost Raft state");
+    assert!(
+        net.cores[&forgets].machine().config.nodes.is_empty(),
+        "the leader still addresses the lost Raft state"
+    );
     net.reintroduce(41);
     net.run(60);
-    assert_eq!(net.cores[&net.leader().unwrap()].status().quorums, [quorum(&[1, 2, 3])]);
+    assert_eq!(
+        net.cores[&net.leader().unwrap()].status().quorums,
+        [quorum(&[1, 2, 3])]
+    );
     assert_eq!(net.cores[&forgets].reintroduction(), None);
-    assert!(net.cores.values().all(|core| core.machine().config.nodes.len() == 4));
+    assert!(
+        net.cores
+            .values()
+            .all(|core| core.machine().config.nodes.len() == 4)
+    );
 
     // The node votes again: without its vote the others could not elect a leader.
     net.cut.insert(net.leader().unwrap());
@@ -178,16 +259,32 @@ fn nodes_without_raft_state_never_vote() {
 fn lost_voters_count_towards_quorum_size() {
     let config = |memory| {
         let mut config = first_config();
-        config.apply(&Command::NodeJoin { name: "n2".into(), addr: "h2:1".into() });
-        config.apply(&Command::NodeJoin { name: "n3".into(), addr: "h3:1".into() });
-        config.apply(&Command::MemoryLost { node: NodeId(3), memory });
+        config.apply(&Command::NodeJoin {
+            name: "n2".into(),
+            addr: "h2:1".into(),
+        });
+        config.apply(&Command::NodeJoin {
+            name: "n3".into(),
+            addr: "h3:1".into(),
+        });
+        config.apply(&Command::MemoryLost {
+            node: NodeId(3),
+            memory,
+        });
         config
     };
     let quorum = Quorum::of(&[1, 2, 3], &config(7));
     let speak = |nodes: &'static [u32]| move |node: NodeId| nodes.contains(&node.0).then_some(());
-    assert_eq!(quorum.majority(speak(&[1, 3])), None, "the new Raft state has promised nothing");
+    assert_eq!(
+        quorum.majority(speak(&[1, 3])),
+        None,
+        "the new Raft state has promised nothing"
+    );
     assert_eq!(quorum.majority(speak(&[1, 2])), Some(()));
-    assert_eq!(Quorum::of(&[1, 2, 3], &config(0)).majority(speak(&[1, 3])), Some(()));
+    assert_eq!(
+        Quorum::of(&[1, 2, 3], &config(0)).majority(speak(&[1, 3])),
+        Some(())
+    );
 }
 
 #[test]
@@ -195,7 +292,13 @@ fn one_node_restarts_with_its_state() {
     let mut net = Net::new();
     net.run(30);
     assert_eq!(net.leader(), Some(1));
-    net.propose(1, Command::NodeJoin { name: "n2".into(), addr: "h2:1".into() });
+    net.propose(
+        1,
+        Command::NodeJoin {
+            name: "n2".into(),
+            addr: "h2:1".into(),
+        },
+    );
     assert_eq!(net.answers, [(1, 1, Applied::Node(NodeId(2)))]);
     let before = net.cores[&1].machine().clone();
     net.start(1);
@@ -217,11 +320,26 @@ fn three_nodes_become_voters_and_lose_one() {
     net.run(60);
     let new = net.leader().unwrap();
     assert_ne!(old, new);
-    assert!(!net.cores[&old].status().leading, "a leader without a majority steps down");
-    net.propose(20, Command::TokenAdd { hash: [1; 32], expires_unix: 1 });
+    assert!(
+        !net.cores[&old].status().leading,
+        "a leader without a majority steps down"
+    );
+    net.propose(
+        20,
+        Command::TokenAdd {
+            hash: [1; 32],
+            expires_unix: 1,
+        },
+    );
     net.cut.clear();
     net.run(30);
-    assert!(net.cores[&old].machine().config.tokens.contains_key(&[1; 32]));
+    assert!(
+        net.cores[&old]
+            .machine()
+            .config
+            .tokens
+            .contains_key(&[1; 32])
+    );
 }
 
 #[test]
@@ -249,14 +367,21 @@ fn a_late_node_gets_a_snapshot() {
             life: Incarnation(2),
             number: i + 1,
             done: i,
-            command: Command::TokenAdd { hash: [(i % 200) as u8; 32], expires_unix: i },
+            command: Command::TokenAdd {
+                hash: [(i % 200) as u8; 32],
+                expires_unix: i,
+            },
         };
         net.cores.get_mut(&leader).unwrap().propose(&request);
         net.work(leader);
         net.run(1);
     }
     net.run(20);
-    assert!(net.stores[&1].entries.len() < 400, "{}", net.stores[&1].entries.len());
+    assert!(
+        net.stores[&1].entries.len() < 400,
+        "{}",
+        net.stores[&1].entries.len()
+    );
     net.cut.clear();
     net.run(60);
     assert_eq!(net.cores[&3].machine(), net.cores[&1].machine());
@@ -290,8 +415,17 @@ fn random_crashes_and_cuts_keep_one_history() {
             }
             if let Some(leader) = net.leader() {
                 number += 1;
-                let command = Command::TokenAdd { hash: [number as u8; 32], expires_unix: number };
-                let request = Request { origin: NodeId(2), life: Incarnation(1), number, done: 0, command };
+                let command = Command::TokenAdd {
+                    hash: [number as u8; 32],
+                    expires_unix: number,
+                };
+                let request = Request {
+                    origin: NodeId(2),
+                    life: Incarnation(1),
+                    number,
+                    done: 0,
+                    command,
+                };
                 net.cores.get_mut(&leader).unwrap().propose(&request);
                 net.work(leader);
             }
@@ -302,7 +436,11 @@ fn random_crashes_and_cuts_keep_one_history() {
         net.run(80);
         assert!(net.leader().is_some(), "seed {seed}");
         for n in 2..=3 {
-            assert_eq!(net.cores[&n].machine(), net.cores[&1].machine(), "seed {seed}");
+            assert_eq!(
+                net.cores[&n].machine(),
+                net.cores[&1].machine(),
+                "seed {seed}"
+            );
         }
     }
 }
@@ -317,7 +455,12 @@ fn states_of_older_versions_are_read() {
     let body = [cluster::config::stored::encode_2(&machine.config), vec![0]].concat();
     for head in [&[1][..], &[2, 0, 0, 0, 0, 0, 0, 0, 0]] {
         let old = [head, &body].concat();
-        assert_eq!(decode_machine(&old).unwrap().config, machine.config, "version {} is read", head[0]);
+        assert_eq!(
+            decode_machine(&old).unwrap().config,
+            machine.config,
+            "version {} is read",
+            head[0]
+        );
     }
     for (at, value) in [(0, MACHINE_VERSION + 1), (8, 0x80)] {
         let mut newer = bytes.clone();
@@ -332,7 +475,13 @@ fn leader_that_leaves_hands_over() {
     let mut net = Net::new();
     net.grow();
     let old = net.leader().unwrap();
-    net.propose(20, Command::SetVoter { node: NodeId(old), voter: false });
+    net.propose(
+        20,
+        Command::SetVoter {
+            node: NodeId(old),
+            voter: false,
+        },
+    );
     net.run(60);
     let new = net.leader().unwrap();
     assert_ne!(new, old);
@@ -340,10 +489,22 @@ fn leader_that_leaves_hands_over() {
     let stay: Vec<u32> = (1..=3).filter(|n| *n != old).collect();
     assert_eq!(quorums, [quorum(&stay)]);
     // The leader loses its vote, so the only voter that is left becomes the leader.
-    net.propose(21, Command::SetVoter { node: NodeId(old), voter: true });
-    (1..=3)
-        .filter(|n| *n != old)
-        .for_each(|n| net.propose(21 + u64::from(n), Command::SetVoter { node: NodeId(n), voter: false }));
+    net.propose(
+        21,
+        Command::SetVoter {
+            node: NodeId(old),
+            voter: true,
+        },
+    );
+    (1..=3).filter(|n| *n != old).for_each(|n| {
+        net.propose(
+            21 + u64::from(n),
+            Command::SetVoter {
+                node: NodeId(n),
+                voter: false,
+            },
+        )
+    });
     net.run(60);
     assert_eq!(net.leader(), Some(old));
 }
@@ -357,10 +518,26 @@ fn silent_node_never_gets_the_decisive_vote() {
     let (silent, leaves) = (others[0], others[1]);
     net.cut.insert(silent);
     net.run(40);
-    net.propose(20, Command::SetVoter { node: NodeId(leaves), voter: false });
+    net.propose(
+        20,
+        Command::SetVoter {
+            node: NodeId(leaves),
+            voter: false,
+        },
+    );
     net.run(60);
-    assert_eq!(net.leader(), Some(leader), "the leader still has the vote of the node that leaves");
-    net.propose(21, Command::SetVoter { node: NodeId(silent), voter: false });
+    assert_eq!(
+        net.leader(),
+        Some(leader),
+        "the leader still has the vote of the node that leaves"
+    );
+    net.propose(
+        21,
+        Command::SetVoter {
+            node: NodeId(silent),
+            voter: false,
+        },
+    );
     net.run(60);
     assert_eq!(net.cores[&leader].status().quorums, [quorum(&[leader])]);
 }

@@ -1,13 +1,15 @@
 //! Runs the cores of one node, Raft and membership, and publishes their state to the layers above.
 //!
-//! A task owns the Raft core and its store, which may be slow. The membership core is behind a short lock and is stepped
-//! wherever its messages arrive, so that heartbeats never wait for a disk.
+//! A task owns the Raft core and its store, which may be slow. The membership core is behind a
+//! short lock and is stepped wherever its messages arrive, so that heartbeats never wait for a
+//! disk.
 //!
 //! Invariants:
 //! - Membership gets Raft's status before any message that follows from it is sent.
-//! - A new configuration is published to the layers (`view`) before membership reports it as adopted.
-//! - A node that has been unable to save its state for the time `absent` sends nothing if others wait for it. They declare it
-//!   dead and continue. It sends again once its state is saved.
+//! - A new configuration is published to the layers (`view`) before membership reports it as
+//!   adopted.
+//! - A node that has been unable to save its state for the time `absent` sends nothing if others
+//!   wait for it. They declare it dead and continue. It sends again once its state is saved.
 //! - Every task ends with [`ClusterNode::shutdown`] or when the node is dropped.
 //!
 //! Excludes: sockets (`transport`), files (`state`).
@@ -35,18 +37,21 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
-/// The maximum number of inputs that may wait for the Raft task. Further inputs are dropped like lost messages, and their senders
-/// resend them.
+/// The maximum number of inputs that may wait for the Raft task. Further inputs are dropped like
+/// lost messages, and their senders resend them.
 const RAFT_QUEUE_MAX: usize = 1024;
-/// The maximum number of inputs that the Raft task handles before it makes their results durable together.
+/// The maximum number of inputs that the Raft task handles before it makes their results durable
+/// together.
 const RAFT_BATCH_MAX: usize = 64;
 /// Ticks of the membership core per heartbeat.
 const TICKS_PER_HEARTBEAT: u32 = 4;
 /// A node counts as silent when it has missed this many reports.
 const REPORTS_MISSED: u32 = 5;
-/// Another leader that this node hears for so long has a log of its own. Otherwise it would step down, or this node would catch up.
+/// Another leader that this node hears for so long has a log of its own. Otherwise it would step
+/// down, or this node would catch up.
 const RIVAL_TIME: Duration = Duration::from_secs(5);
-/// How long such a leader may be silent. Two of them depose each other again and again through a node that hears both.
+/// How long such a leader may be silent. Two of them depose each other again and again through a
+/// node that hears both.
 const RIVAL_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The parts and settings of a node.
@@ -141,17 +146,34 @@ enum ToRaft {
 
 /// Starts a node. Must be called within a tokio runtime.
 pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
-    let Options { me, addr, peers, store, disks, transport, clock, seed, timing } = options;
+    let Options {
+        me,
+        addr,
+        peers,
+        store,
+        disks,
+        transport,
+        clock,
+        seed,
+        timing,
+    } = options;
     timing.check().map_err(StartError::Timing)?;
     let saved = store.load()?;
     let life = Incarnation(saved.incarnation.0 + 1);
-    let raft_timing =
-        RaftTiming { election_ticks: timing.election_ticks, heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1) };
+    let raft_timing = RaftTiming {
+        election_ticks: timing.election_ticks,
+        heartbeat_ticks: 2.min(timing.election_ticks / 3).max(1),
+    };
     let core = RaftCore::new(me, &saved, raft_timing, seed)?;
     let config = Arc::new(core.machine().config.clone());
     let membership = Membership::new(me, life, addr, Arc::clone(&config), timing);
     let (raft, inputs) = mpsc::channel(RAFT_QUEUE_MAX);
-    let view = View { me, config, recovered: Layer::None, member: false };
+    let view = View {
+        me,
+        config,
+        recovered: Layer::None,
+        member: false,
+    };
     let shared = Arc::new(Shared {
         me,
         life,
@@ -175,9 +197,18 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         requests: Mutex::new(Requests::default()),
         slots: Semaphore::new(REQUESTS_MAX),
     });
-    let receiver = |channel| Arc::new(Incoming { channel, shared: Arc::downgrade(&shared) });
-    shared.transport.register(Channel::Raft, receiver(Channel::Raft));
-    shared.transport.register(Channel::Membership, receiver(Channel::Membership));
+    let receiver = |channel| {
+        Arc::new(Incoming {
+            channel,
+            shared: Arc::downgrade(&shared),
+        })
+    };
+    shared
+        .transport
+        .register(Channel::Raft, receiver(Channel::Raft));
+    shared
+        .transport
+        .register(Channel::Membership, receiver(Channel::Membership));
     shared.transport.watch(receiver(Channel::Membership));
     let task = RaftTask {
         shared: Arc::clone(&shared),
@@ -192,7 +223,10 @@ pub fn start(options: Options) -> Result<Arc<ClusterNode>, StartError> {
         disks,
         reports: VecMap::new(),
     };
-    Ok(Arc::new(ClusterNode { shared, task: Mutex::new(Some(tokio::spawn(task.run(life)))) }))
+    Ok(Arc::new(ClusterNode {
+        shared,
+        task: Mutex::new(Some(tokio::spawn(task.run(life)))),
+    }))
 }
 
 impl ClusterNode {
@@ -205,7 +239,9 @@ impl ClusterNode {
     /// Like `shutdown`, but waits until all tasks have ended and have released the store.
     pub async fn stop(&self) {
         self.shutdown();
-        let Some(task) = self.task.lock().take() else { return };
+        let Some(task) = self.task.lock().take() else {
+            return;
+        };
         let _ = task.await;
     }
 
@@ -219,13 +255,14 @@ impl ClusterNode {
         *self.shared.leader.borrow()
     }
 
-    /// The sets of voters, as far as this node knows. A decision needs a majority of each set. While the voters change, the old
-    /// set counts as well. Empty while a change begins.
+    /// The sets of voters, as far as this node knows. A decision needs a majority of each set.
+    /// While the voters change, the old set counts as well. Empty while a change begins.
     pub fn quorums(&self) -> Vec<Quorum> {
         self.shared.membership.lock().raft().quorums.clone()
     }
 
-    /// Why the node cannot continue: its store failed, or it does not understand the cluster's configuration.
+    /// Why the node cannot continue: its store failed, or it does not understand the cluster's
+    /// configuration.
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.shared.failed.subscribe()
     }
@@ -247,7 +284,11 @@ impl Cluster for ClusterNode {
     }
 
     fn has_exited(&self, life: cluster::config::Life) -> bool {
-        self.shared.exited.lock().get(&life.0).is_some_and(|upto| life.1 <= *upto)
+        self.shared
+            .exited
+            .lock()
+            .get(&life.0)
+            .is_some_and(|upto| life.1 <= *upto)
     }
 
     fn own_since(&self) -> Incarnation {
@@ -271,7 +312,11 @@ impl Cluster for ClusterNode {
     }
 
     fn position(&self) -> u64 {
-        self.shared.applied.lock().as_ref().map_or(0, |(index, _)| *index)
+        self.shared
+            .applied
+            .lock()
+            .as_ref()
+            .map_or(0, |(index, _)| *index)
     }
 
     fn expect_restart(&self, node: NodeId) {
@@ -290,8 +335,18 @@ impl Cluster for ClusterNode {
         let reach = self.shared.membership.lock().reach(self.now());
         let applied = self.shared.applied.lock().clone();
         let lost_state = self.shared.lost_state.lock().clone();
-        let rival = self.shared.rival.lock().filter(|(_, first, last)| last.since(*first) >= RIVAL_TIME).map(|(node, ..)| node);
-        Findings { reach, digest: applied.and_then(|(index, config)| digest(&config, index)), lost_state, rival }
+        let rival = self
+            .shared
+            .rival
+            .lock()
+            .filter(|(_, first, last)| last.since(*first) >= RIVAL_TIME)
+            .map(|(node, ..)| node);
+        Findings {
+            reach,
+            digest: applied.and_then(|(index, config)| digest(&config, index)),
+            lost_state,
+            rival,
+        }
     }
 
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
@@ -317,7 +372,8 @@ impl Shared {
             core.step(now, input, &mut out);
             for output in out {
                 match output {
-                    // This happens under the lock, so that an older lease or layer never replaces a newer one.
+                    // This happens under the lock, so that an older lease or layer never replaces a
+                    // newer one.
                     Output::Lease(until) => self.lease_until.store(until.0, Ordering::Release),
                     Output::Recovered(epoch, layer) => self.show_recovered(epoch, layer),
                     other => later.push(other),
@@ -348,7 +404,10 @@ impl Shared {
             if view.epoch() != epoch || view.recovered >= layer {
                 return false;
             }
-            *view = Arc::new(View { recovered: layer, ..View::clone(view) });
+            *view = Arc::new(View {
+                recovered: layer,
+                ..View::clone(view)
+            });
             true
         });
     }
@@ -376,7 +435,8 @@ impl Shared {
         if *self.membership.lock().raft() != status {
             self.step(Input::Raft(status));
         }
-        self.leader.send_if_modified(|old| std::mem::replace(old, leader) != leader);
+        self.leader
+            .send_if_modified(|old| std::mem::replace(old, leader) != leader);
     }
 
     /// Passes the transport's findings about the paths to membership.
@@ -398,10 +458,22 @@ impl Shared {
         {
             let core = self.membership.lock();
             let incarnation = core.incarnation();
-            let member = config.nodes.get(&self.me).is_some_and(|n| n.up && n.incarnation == incarnation);
+            let member = config
+                .nodes
+                .get(&self.me)
+                .is_some_and(|n| n.up && n.incarnation == incarnation);
             self.view.send_if_modified(|view| {
-                let recovered = if view.epoch() == config.epoch { view.recovered } else { Layer::None };
-                let new = View { me: self.me, config: Arc::clone(config), recovered, member };
+                let recovered = if view.epoch() == config.epoch {
+                    view.recovered
+                } else {
+                    Layer::None
+                };
+                let new = View {
+                    me: self.me,
+                    config: Arc::clone(config),
+                    recovered,
+                    member,
+                };
                 let changed = **view != new;
                 if changed {
                     *view = Arc::new(new);
@@ -413,7 +485,11 @@ impl Shared {
     }
 
     fn configure_transport(&self, config: &Config) {
-        let member_list = if config.nodes.is_empty() { MemberList::from(self.peers.clone()) } else { MemberList::from(config) };
+        let member_list = if config.nodes.is_empty() {
+            MemberList::from(self.peers.clone())
+        } else {
+            MemberList::from(config)
+        };
         let incarnation = self.membership.lock().incarnation();
         self.transport.configure(incarnation, &member_list);
         // New peers have not answered yet. Membership must know that before it asks to enter.
@@ -429,7 +505,13 @@ impl Shared {
             requests.open.insert(number);
         }
         let done = requests.open.first().map_or(number, |first| *first) - 1;
-        Request { origin: self.me, life: self.life, number, done, command }
+        Request {
+            origin: self.me,
+            life: self.life,
+            number,
+            done,
+            command,
+        }
     }
 
     fn route(&self, request: &Request) {
@@ -437,14 +519,26 @@ impl Shared {
         match leader {
             Some(leader) if leader == self.me => self.to_raft(ToRaft::Propose(request.clone())),
             Some(leader) => self.send(leader, Channel::Raft, &RaftWire::Request(request.clone())),
-            // Another node may know the leader. A node whose address has changed receives nothing from a leader until it has
-            // announced the new one.
+            // Another node may know the leader. A node whose address has changed receives nothing
+            // from a leader until it has announced the new one.
             None => {
                 let wire = RaftWire::Request(request.clone());
                 let view = self.view.borrow().clone();
-                let voters = view.config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id);
-                let peers = self.peers.keys().copied().filter(|_| view.config.nodes.is_empty());
-                voters.chain(peers).filter(|id| *id != self.me).for_each(|id| self.send(id, Channel::Raft, &wire));
+                let voters = view
+                    .config
+                    .nodes
+                    .iter()
+                    .filter(|(_, n)| n.voter)
+                    .map(|(id, _)| *id);
+                let peers = self
+                    .peers
+                    .keys()
+                    .copied()
+                    .filter(|_| view.config.nodes.is_empty());
+                voters
+                    .chain(peers)
+                    .filter(|id| *id != self.me)
+                    .for_each(|id| self.send(id, Channel::Raft, &wire));
             }
         }
     }
@@ -456,7 +550,9 @@ impl Shared {
 
     async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
         if command.declares_dead() {
-            return Err(ProposeError::Refused("only the leader declares nodes dead, when their leases have run out".into()));
+            return Err(ProposeError::Refused(
+                "only the leader declares nodes dead, when their leases have run out".into(),
+            ));
         }
         let deadline = tokio::time::Instant::now() + self.timing.propose;
         let Ok(Ok(_slot)) = tokio::time::timeout_at(deadline, self.slots.acquire()).await else {
@@ -464,7 +560,10 @@ impl Shared {
         };
         let (waiting, mut answer) = oneshot::channel();
         let request = self.request(command, Some(waiting));
-        let _open = OpenRequest { shared: self, number: request.number };
+        let _open = OpenRequest {
+            shared: self,
+            number: request.number,
+        };
         let mut leader = self.leader.subscribe();
         loop {
             drop(leader.borrow_and_update());
@@ -506,23 +605,31 @@ impl Drop for OpenRequest<'_> {
     }
 }
 
-/// Receives messages. It holds the node weakly, because the transport may keep the receiver for longer than the node lives.
+/// Receives messages. It holds the node weakly, because the transport may keep the receiver for
+/// longer than the node lives.
 struct Incoming {
     channel: Channel,
     shared: Weak<Shared>,
 }
 
 fn well_formed<T>(from: Peer, decoded: postcard::Result<T>) -> Option<T> {
-    decoded.inspect_err(|e| tracing::warn!("{} sent a malformed message: {e}", from.node)).ok()
+    decoded
+        .inspect_err(|e| tracing::warn!("{} sent a malformed message: {e}", from.node))
+        .ok()
 }
 
 impl Receiver for Incoming {
     fn receive(&self, from: Peer, message: Message) {
-        let Some(shared) = self.shared.upgrade() else { return };
+        let Some(shared) = self.shared.upgrade() else {
+            return;
+        };
         match self.channel {
             Channel::Membership => {
                 if let Some(wire) = well_formed(from, Wire::decode(&message.head)) {
-                    shared.step(Input::Message { from: from.node, wire });
+                    shared.step(Input::Message {
+                        from: from.node,
+                        wire,
+                    });
                 }
             }
             Channel::Raft => {
@@ -586,11 +693,19 @@ impl RaftTask {
         let shared = Arc::clone(&self.shared);
         let result = async {
             // The new incarnation must be durable before this node sends anything.
-            self.store.save(Batch { incarnation: Some(life), ..Batch::default() }).await?;
+            self.store
+                .save(Batch {
+                    incarnation: Some(life),
+                    ..Batch::default()
+                })
+                .await?;
             shared.configure_transport(&self.core.machine().config);
             // Applies committed entries before the first tick.
             self.work();
-            let ticks = tick_membership(Arc::downgrade(&shared), shared.timing.heartbeat / TICKS_PER_HEARTBEAT);
+            let ticks = tick_membership(
+                Arc::downgrade(&shared),
+                shared.timing.heartbeat / TICKS_PER_HEARTBEAT,
+            );
             let _ticks = AbortOnDrop(tokio::spawn(ticks));
             self.serve().await
         };
@@ -603,7 +718,8 @@ impl RaftTask {
 
     async fn serve(&mut self) -> Result<(), StoreError> {
         let mut ticks = tokio::time::interval(self.shared.timing.raft_tick);
-        // If the process stalled, the missed ticks are skipped. Otherwise they would look like a silent leader.
+        // If the process stalled, the missed ticks are skipped. Otherwise they would look like a
+        // silent leader.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -633,22 +749,29 @@ impl RaftTask {
         }
     }
 
-    /// Stops sending if the state could not be saved for a long time and others wait for this node. The disk may be full or may
-    /// hang.
+    /// Stops sending if the state could not be saved for a long time and others wait for this node.
+    /// The disk may be full or may hang.
     fn step_back(&self) {
         let shared = &self.shared;
-        let stuck = self.saving.is_some() && shared.clock.now().since(self.saving_since) >= shared.timing.absent;
+        let stuck = self.saving.is_some()
+            && shared.clock.now().since(self.saving_since) >= shared.timing.absent;
         if !stuck || shared.silent.load(Ordering::Acquire) {
             return;
         }
         let held_up = {
             let membership = shared.membership.lock();
             // The others can continue only if they have a majority without this node.
-            let can_go_on = membership.raft().majority(|node| (node != shared.me).then_some(())).is_some();
+            let can_go_on = membership
+                .raft()
+                .majority(|node| (node != shared.me).then_some(()))
+                .is_some();
             can_go_on && membership.holds_others_up()
         };
         if held_up {
-            tracing::error!("this node cannot save the cluster's state: the other nodes continue without it until it can");
+            tracing::error!(
+                "this node cannot save the cluster's state: the other nodes continue without it \
+                 until it can"
+            );
             shared.silent.store(true, Ordering::Release);
         }
     }
@@ -660,7 +783,8 @@ impl RaftTask {
             return;
         }
         self.next_reintroduction = now + self.shared.timing.retry;
-        self.reports.retain(|_, (_, came)| now.since(*came) < self.shared.timing.retry * REPORTS_MISSED);
+        self.reports
+            .retain(|_, (_, came)| now.since(*came) < self.shared.timing.retry * REPORTS_MISSED);
         self.follow_rival(now);
         let lost_state = self.compare_reports();
         *self.shared.lost_state.lock() = lost_state;
@@ -671,28 +795,65 @@ impl RaftTask {
 
     fn follow_rival(&mut self, now: Instant) {
         let (heard, mut rival) = (self.core.other_leader.take(), self.shared.rival.lock());
-        let is_down = |node| self.core.machine().config.nodes.get(node).is_some_and(|node| !node.up);
-        let known = rival.as_ref().filter(|(node, _, last)| is_down(node) && now.since(*last) < RIVAL_PAUSE_MAX).copied();
-        *rival = heard.map(|node| (node, known.map_or(now, |(_, first, _)| first), now)).or(known);
+        let is_down = |node| {
+            self.core
+                .machine()
+                .config
+                .nodes
+                .get(node)
+                .is_some_and(|node| !node.up)
+        };
+        let known = rival
+            .as_ref()
+            .filter(|(node, _, last)| is_down(node) && now.since(*last) < RIVAL_PAUSE_MAX)
+            .copied();
+        *rival = heard
+            .map(|node| (node, known.map_or(now, |(_, first, _)| first), now))
+            .or(known);
     }
 
     /// While any node has lost its Raft state, sends this node's report and judges all reports.
     fn compare_reports(&mut self) -> Option<LostState> {
         let (me, own) = (self.shared.me, self.core.report(&self.disks));
-        let others = self.reports.iter().map(|(node, (report, _))| (*node, report.clone()));
+        let others = self
+            .reports
+            .iter()
+            .map(|(node, (report, _))| (*node, report.clone()));
         let reports: VecMap<NodeId, Report> = others.chain([(me, own.clone())]).collect();
         if !reports.values().any(Report::is_lost) {
-            return self.core.lacks_entries.then(|| LostState { obstacle: Obstacle::OldLog, ..LostState::default() });
+            return self.core.lacks_entries.then(|| LostState {
+                obstacle: Obstacle::OldLog,
+                ..LostState::default()
+            });
         }
         let stored = &self.core.machine().config;
         let first_known = self.shared.peers.keys().filter(|_| stored.nodes.is_empty());
-        let known: VecSet<NodeId> = stored.nodes.keys().chain(first_known).chain(reports.keys()).copied().collect();
-        self.send(known.into_iter().filter(|node| *node != me).map(|node| (node, RaftWire::Report(own.clone()))).collect());
-        let config = if stored.nodes.is_empty() { self.disks.config.as_ref() } else { Some(stored) };
+        let known: VecSet<NodeId> = stored
+            .nodes
+            .keys()
+            .chain(first_known)
+            .chain(reports.keys())
+            .copied()
+            .collect();
+        self.send(
+            known
+                .into_iter()
+                .filter(|node| *node != me)
+                .map(|node| (node, RaftWire::Report(own.clone())))
+                .collect(),
+        );
+        let config = if stored.nodes.is_empty() {
+            self.disks.config.as_ref()
+        } else {
+            Some(stored)
+        };
         match judge(config, &reports) {
             Verdict::Wait(lost_state) => return Some(lost_state),
             Verdict::Refound(first) if first == me => {
-                tracing::warn!("no node has a usable raft.redb, and all disks agree: the cluster continues from the disks");
+                tracing::warn!(
+                    "no node has a usable raft.redb, and all disks agree: the cluster continues \
+                     from the disks"
+                );
                 self.core.refound(self.disks.config.clone()?, &reports);
             }
             Verdict::Refound(_) | Verdict::Readmit => {}
@@ -700,9 +861,12 @@ impl RaftTask {
         None
     }
 
-    /// Whether a request must wait. A node whose disks know more than this store would forget that if this store readmitted it.
+    /// Whether a request must wait. A node whose disks know more than this store would forget that
+    /// if this store readmitted it.
     fn holds_back(&self, command: &Command) -> bool {
-        let knows_more = |(report, _): &(Report, Instant)| report.rank() > Some(self.core.machine().config.rank());
+        let knows_more = |(report, _): &(Report, Instant)| {
+            report.rank() > Some(self.core.machine().config.rank())
+        };
         matches!(command, Command::MemoryLost { node, .. } if self.reports.get(node).is_some_and(knows_more))
             || self.shared.membership.lock().holds_back(command)
     }
@@ -710,7 +874,9 @@ impl RaftTask {
     fn saved(&mut self, what: Saved) {
         self.saving = None;
         if self.shared.silent.swap(false, Ordering::AcqRel) {
-            tracing::info!("this node has saved the cluster's state, and takes part in the cluster again");
+            tracing::info!(
+                "this node has saved the cluster's state, and takes part in the cluster again"
+            );
         }
         match what {
             Saved::Core => self.core.saved(),
@@ -728,17 +894,25 @@ impl RaftTask {
                 if self.holds_back(&request.command) => {}
             ToRaft::Message(from, RaftWire::Raft(bytes)) => self.core.step(from, &bytes),
             ToRaft::Message(from, RaftWire::Request(request)) => {
-                // A node may only send its own requests, and only the leader's own membership may declare nodes dead.
+                // A node may only send its own requests, and only the leader's own membership may
+                // declare nodes dead.
                 let may_ask = match &request.command {
-                    Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => *node == from,
+                    Command::MemoryLost { node, .. } | Command::NodeKey { node, .. } => {
+                        *node == from
+                    }
                     other => !other.declares_dead(),
                 };
                 if request.origin == from
                     && may_ask
                     && !self.core.propose(&request)
-                    && let Some(leader) = self.core.status().leader.filter(|l| *l != from && *l != self.shared.me)
+                    && let Some(leader) = self
+                        .core
+                        .status()
+                        .leader
+                        .filter(|l| *l != from && *l != self.shared.me)
                 {
-                    self.shared.send(leader, Channel::Raft, &RaftWire::Forwarded(request));
+                    self.shared
+                        .send(leader, Channel::Raft, &RaftWire::Forwarded(request));
                 }
             }
             ToRaft::Message(_, RaftWire::Forwarded(request)) => {
@@ -746,8 +920,13 @@ impl RaftTask {
                     self.core.propose(&request);
                 }
             }
-            ToRaft::Message(from, RaftWire::Report(report)) => drop(self.reports.insert(from, (report, self.shared.clock.now()))),
-            ToRaft::Message(from, RaftWire::Inquiry) => self.send(vec![(from, RaftWire::Report(self.core.report(&self.disks)))]),
+            ToRaft::Message(from, RaftWire::Report(report)) => {
+                drop(self.reports.insert(from, (report, self.shared.clock.now())))
+            }
+            ToRaft::Message(from, RaftWire::Inquiry) => self.send(vec![(
+                from,
+                RaftWire::Report(self.core.report(&self.disks)),
+            )]),
             ToRaft::Propose(request) => _ = self.core.propose(&request),
             ToRaft::SessionEnded(node) => self.core.unreachable(node),
             ToRaft::LeaderGone(node) => self.core.process_gone(node),
@@ -758,7 +937,13 @@ impl RaftTask {
                 if above > now {
                     self.shared.own_since.store(new.0, Ordering::Release);
                 }
-                self.batches.push_back((Batch { incarnation: Some(new), ..Batch::default() }, Saved::Incarnation(new)));
+                self.batches.push_back((
+                    Batch {
+                        incarnation: Some(new),
+                        ..Batch::default()
+                    },
+                    Saved::Incarnation(new),
+                ));
             }
         }
     }
@@ -776,7 +961,9 @@ impl RaftTask {
             if self.saving.is_some() {
                 return;
             }
-            let Some((batch, what)) = self.batches.pop_front() else { return };
+            let Some((batch, what)) = self.batches.pop_front() else {
+                return;
+            };
             if batch.is_empty() {
                 self.saved(what);
                 continue;
@@ -788,9 +975,18 @@ impl RaftTask {
     }
 
     fn perform(&mut self, work: Work) {
-        let Work { send, save, answers, changed, restored, unknown } = work;
+        let Work {
+            send,
+            save,
+            answers,
+            changed,
+            restored,
+            unknown,
+        } = work;
         if let Some(what) = unknown {
-            self.shared.failed.send_replace(Some(format!("this program does not understand {what}")));
+            self.shared
+                .failed
+                .send_replace(Some(format!("this program does not understand {what}")));
         }
         self.send(send);
         self.batches.extend(save.map(|batch| (batch, Saved::Core)));
@@ -822,7 +1018,14 @@ impl RaftTask {
 
     /// Replies to requests may have arrived within a snapshot from the leader.
     fn answer_restored(&self) {
-        let numbers: Vec<u64> = self.shared.requests.lock().waiting.keys().copied().collect();
+        let numbers: Vec<u64> = self
+            .shared
+            .requests
+            .lock()
+            .waiting
+            .keys()
+            .copied()
+            .collect();
         let machine: &Machine = self.core.machine();
         for number in numbers {
             if let Some(applied) = machine.answer(self.shared.me, self.shared.life, number) {
@@ -839,7 +1042,9 @@ impl RaftTask {
 }
 
 /// Resolves when the current batch is saved. Never resolves if there is none.
-async fn saving(slot: &mut Option<BoxFuture<'static, (Result<(), StoreError>, Saved)>>) -> (Result<(), StoreError>, Saved) {
+async fn saving(
+    slot: &mut Option<BoxFuture<'static, (Result<(), StoreError>, Saved)>>,
+) -> (Result<(), StoreError>, Saved) {
     match slot {
         Some(saving) => saving.await,
         None => std::future::pending().await,
@@ -851,7 +1056,9 @@ async fn tick_membership(shared: Weak<Shared>, every: Duration) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
         shared.show_paths();
         shared.step(Input::Tick);
     }

@@ -1,10 +1,10 @@
 //! Identities: the keys and certificates of nodes, and join tokens.
 //!
-//! Each node signs its own certificate. So a certificate proves only that the node has a certain key. The configuration says
-//! which keys belong to members, and only a majority can change it.
+//! Each node signs its own certificate. So a certificate proves only that the node has a certain
+//! key. The configuration says which keys belong to members, and only a majority can change it.
 //!
-//! A token's secret is the seed of a signing key. The configuration has the hash of the public key. A joining node signs with the
-//! key, so the responding peer never learns the secret.
+//! A token's secret is the seed of a signing key. The configuration has the hash of the public key.
+//! A joining node signs with the key, so the responding peer never learns the secret.
 //!
 //! Excludes: which peers a node accepts (`transport`), the join protocol (`join`).
 
@@ -13,8 +13,8 @@ use cluster::member_list::PeerAddr;
 use cluster::shell::transport::{TlsIdentity, key_of, node_name};
 use cluster::{Timing, VecMap};
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
-    PublicKeyData,
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData,
 };
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -34,14 +34,20 @@ pub enum IdentityError {
     #[error("this is not a join token: {0}; copy the whole line that `pulsar token` printed")]
     JoinToken(&'static str),
     /// The token has the form of an earlier release.
-    #[error("an earlier release printed this token; run `pulsar token` on an upgraded node, and use the new one")]
+    #[error(
+        "an earlier release printed this token; run `pulsar token` on an upgraded node, and use \
+         the new one"
+    )]
     FormerToken,
 }
 
 /// Random bytes from the operating system.
 pub fn random<const N: usize>() -> Result<[u8; N], IdentityError> {
     let mut bytes = [0; N];
-    rustls::crypto::ring::default_provider().secure_random.fill(&mut bytes).map_err(|_| IdentityError::Random)?;
+    rustls::crypto::ring::default_provider()
+        .secure_random
+        .fill(&mut bytes)
+        .map_err(|_| IdentityError::Random)?;
     Ok(bytes)
 }
 
@@ -60,12 +66,21 @@ impl NodeKey {
     }
 
     /// Creates the certificate in which the node presents its key.
-    pub fn certify(&self, node: NodeId, cluster: &[u8; 16]) -> Result<CertificateDer<'static>, IdentityError> {
+    pub fn certify(
+        &self,
+        node: NodeId,
+        cluster: &[u8; 16],
+    ) -> Result<CertificateDer<'static>, IdentityError> {
         let mut params = CertificateParams::new(vec![node_name(node, cluster)])?;
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, format!("Pulsar node {}", node.0));
+        params
+            .distinguished_name
+            .push(DnType::CommonName, format!("Pulsar node {}", node.0));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
         Ok(params.self_signed(&self.0)?.der().clone())
     }
 
@@ -92,7 +107,8 @@ pub struct Identity {
     pub timing: Timing,
     /// Other nodes, as known when it joined.
     pub peers: Vec<(NodeId, String)>,
-    /// The certificate of the authority that signed the nodes' certificates in earlier releases; empty for newer nodes.
+    /// The certificate of the authority that signed the nodes' certificates in earlier releases;
+    /// empty for newer nodes.
     pub authority: Vec<u8>,
     /// The key of that authority. Nothing uses it any more.
     pub authority_key: Vec<u8>,
@@ -100,8 +116,9 @@ pub struct Identity {
     pub certificate: Vec<u8>,
     /// The node's key, PKCS #8.
     pub key: Vec<u8>,
-    /// All members when it joined, with their keys. Until the node has a configuration, it accepts messages from these only.
-    /// The state directory stores them after the other fields, because earlier programs did not know them.
+    /// All members when it joined, with their keys. Until the node has a configuration, it accepts
+    /// messages from these only. The state directory stores them after the other fields, because
+    /// earlier programs did not know them.
     #[serde(skip)]
     pub members: VecMap<NodeId, PeerAddr>,
 }
@@ -109,7 +126,14 @@ pub struct Identity {
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The output must never contain the keys.
-        write!(f, "Identity({} {:?} of {:?}, cluster {})", self.node, self.name, self.cluster_name, hex(&self.cluster))
+        write!(
+            f,
+            "Identity({} {:?} of {:?}, cluster {})",
+            self.node,
+            self.name,
+            self.cluster_name,
+            hex(&self.cluster)
+        )
     }
 }
 
@@ -123,7 +147,8 @@ impl Identity {
     pub fn tls(&self) -> TlsIdentity {
         TlsIdentity {
             cluster: self.cluster,
-            authority: (!self.authority.is_empty()).then(|| CertificateDer::from(self.authority.clone())),
+            authority: (!self.authority.is_empty())
+                .then(|| CertificateDer::from(self.authority.clone())),
             certificate: CertificateDer::from(self.certificate.clone()),
             key: PrivateKeyDer::Pkcs8(self.key.clone().into()),
         }
@@ -155,7 +180,11 @@ pub struct Contact {
 impl Contact {
     /// Creates the contact for a member with this key.
     pub fn new(node: NodeId, addr: &str, key: &[u8; 32]) -> Self {
-        Contact { node, addr: addr.to_owned(), key: *half(key) }
+        Contact {
+            node,
+            addr: addr.to_owned(),
+            key: *half(key),
+        }
     }
 
     /// Whether this is the member's key.
@@ -176,10 +205,13 @@ pub struct Proof {
 }
 
 impl Proof {
-    /// Returns the hash of the token that this proves, or `None` if it was not made for this connection.
+    /// Returns the hash of the token that this proves, or `None` if it was not made for this
+    /// connection.
     #[must_use]
     pub fn token(&self, connection: &[u8; 32]) -> Option<[u8; 32]> {
-        UnparsedPublicKey::new(&ED25519, &self.public).verify(connection, &self.signature).ok()?;
+        UnparsedPublicKey::new(&ED25519, &self.public)
+            .verify(connection, &self.signature)
+            .ok()?;
         Some(hash_public(&self.public))
     }
 }
@@ -193,11 +225,16 @@ pub(crate) const TOKEN_CHECK_BYTES: usize = 4;
 impl JoinToken {
     /// Generates a new token for a cluster.
     pub fn create(cluster: [u8; 16], members: Vec<Contact>) -> Result<Self, IdentityError> {
-        Ok(JoinToken { cluster, secret: random()?, members: members.into_iter().take(TOKEN_MEMBERS_MAX).collect() })
+        Ok(JoinToken {
+            cluster,
+            secret: random()?,
+            members: members.into_iter().take(TOKEN_MEMBERS_MAX).collect(),
+        })
     }
 
     fn key(&self) -> Result<Ed25519KeyPair, IdentityError> {
-        Ed25519KeyPair::from_seed_unchecked(&self.secret).map_err(|_| IdentityError::JoinToken("its secret is not usable"))
+        Ed25519KeyPair::from_seed_unchecked(&self.secret)
+            .map_err(|_| IdentityError::JoinToken("its secret is not usable"))
     }
 
     /// The hash that the configuration keeps of this token.
@@ -205,11 +242,19 @@ impl JoinToken {
         Ok(hash_public(self.key()?.public_key().as_ref()))
     }
 
-    /// Proves on a connection that this node has the token. `connection` is a value that only its two ends know.
+    /// Proves on a connection that this node has the token. `connection` is a value that only its
+    /// two ends know.
     pub fn prove(&self, connection: &[u8; 32]) -> Result<Proof, IdentityError> {
         let key = self.key()?;
-        let public = key.public_key().as_ref().try_into().map_err(|_| IdentityError::JoinToken("its secret is not usable"))?;
-        Ok(Proof { public, signature: key.sign(connection).as_ref().to_vec() })
+        let public = key
+            .public_key()
+            .as_ref()
+            .try_into()
+            .map_err(|_| IdentityError::JoinToken("its secret is not usable"))?;
+        Ok(Proof {
+            public,
+            signature: key.sign(connection).as_ref().to_vec(),
+        })
     }
 
     /// Encodes the token as a string.
@@ -226,25 +271,42 @@ impl JoinToken {
         if text.starts_with(FORMER_PREFIX) {
             return Err(IdentityError::FormerToken);
         }
-        let text = text.strip_prefix(TOKEN_PREFIX).ok_or(IdentityError::JoinToken("it has the wrong prefix"))?;
-        let bytes = unbase64url(text).ok_or(IdentityError::JoinToken("it contains invalid characters"))?;
-        let at = bytes.len().checked_sub(TOKEN_CHECK_BYTES).ok_or(IdentityError::JoinToken("it is too short"))?;
+        let text = text
+            .strip_prefix(TOKEN_PREFIX)
+            .ok_or(IdentityError::JoinToken("it has the wrong prefix"))?;
+        let bytes =
+            unbase64url(text).ok_or(IdentityError::JoinToken("it contains invalid characters"))?;
+        let at = bytes
+            .len()
+            .checked_sub(TOKEN_CHECK_BYTES)
+            .ok_or(IdentityError::JoinToken("it is too short"))?;
         let (body, check) = bytes.split_at(at);
         if &blake3::hash(body).as_bytes()[..TOKEN_CHECK_BYTES] != check {
-            return Err(IdentityError::JoinToken("a part of it is missing or changed"));
+            return Err(IdentityError::JoinToken(
+                "a part of it is missing or changed",
+            ));
         }
-        postcard::from_bytes(body).map_err(|_| IdentityError::JoinToken("its contents cannot be decoded"))
+        postcard::from_bytes(body)
+            .map_err(|_| IdentityError::JoinToken("its contents cannot be decoded"))
     }
 }
 
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "JoinToken(cluster {}, members {:?})", hex(&self.cluster), self.members)
+        write!(
+            f,
+            "JoinToken(cluster {}, members {:?})",
+            hex(&self.cluster),
+            self.members
+        )
     }
 }
 
 fn hash_public(key: &[u8]) -> [u8; 32] {
-    *blake3::Hasher::new_derive_key("Pulsar join token 2").update(key).finalize().as_bytes()
+    *blake3::Hasher::new_derive_key("Pulsar join token 2")
+        .update(key)
+        .finalize()
+        .as_bytes()
 }
 
 const BASE64URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -252,7 +314,10 @@ const BASE64URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvw
 pub(crate) fn base64url(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
     for chunk in bytes.chunks(3) {
-        let bits = chunk.iter().enumerate().fold(0u32, |bits, (i, b)| bits | u32::from(*b) << (16 - 8 * i));
+        let bits = chunk
+            .iter()
+            .enumerate()
+            .fold(0u32, |bits, (i, b)| bits | u32::from(*b) << (16 - 8 * i));
         for i in 0..=chunk.len() {
             text.push(char::from(BASE64URL[(bits >> (18 - 6 * i)) as usize & 63]));
         }
@@ -284,13 +349,20 @@ mod tests {
 
     #[test]
     fn damaged_tokens_are_refused() {
-        let token = JoinToken::create([3; 16], vec![Contact::new(NodeId(1), "10.0.0.1:7440", &[5; 32])]).unwrap();
+        let token = JoinToken::create(
+            [3; 16],
+            vec![Contact::new(NodeId(1), "10.0.0.1:7440", &[5; 32])],
+        )
+        .unwrap();
         let text = token.print();
         assert_eq!(JoinToken::parse(&format!(" {text}\n")).unwrap(), token);
         for at in 0..text.len() {
             let mut changed = text.clone().into_bytes();
             changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
-            assert!(JoinToken::parse(std::str::from_utf8(&changed).unwrap()).is_err(), "changed at {at}");
+            assert!(
+                JoinToken::parse(std::str::from_utf8(&changed).unwrap()).is_err(),
+                "changed at {at}"
+            );
             assert!(JoinToken::parse(&text[..at]).is_err());
         }
         assert!(!format!("{token:?}").contains(&hex(&token.secret)));
@@ -311,7 +383,10 @@ mod tests {
         assert_eq!(proof.token(&[1; 32]), Some(token.hash().unwrap()));
         assert_eq!(proof.token(&[2; 32]), None);
         let other = JoinToken::create([3; 16], Vec::new()).unwrap();
-        let stolen = Proof { public: proof.public, ..other.prove(&[1; 32]).unwrap() };
+        let stolen = Proof {
+            public: proof.public,
+            ..other.prove(&[1; 32]).unwrap()
+        };
         assert_eq!(stolen.token(&[1; 32]), None);
     }
 

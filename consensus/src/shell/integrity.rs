@@ -1,4 +1,5 @@
-//! Checks the store's file before the daemon trusts it. `redb` verifies its checksums only on demand.
+//! Checks the store's file before the daemon trusts it. `redb` verifies its checksums only on
+//! demand.
 //!
 //! Invariants:
 //! - The check works on a copy in memory, so a damaged file stays as it was found.
@@ -17,7 +18,8 @@ thread_local! {
     static IS_CHECKING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this thread is checking a store. A panic then shows damage, and must not end the process.
+/// Whether this thread is checking a store. A panic then shows damage, and must not end the
+/// process.
 pub fn is_checking() -> bool {
     IS_CHECKING.get()
 }
@@ -25,7 +27,9 @@ pub fn is_checking() -> bool {
 /// Describes the damage of a store's file, if it has any.
 pub(super) fn damage(path: &Path) -> io::Result<Option<String>> {
     let bytes = match std::fs::read(path) {
-        Err(e) if e.raw_os_error() == Some(nix::errno::Errno::EIO as i32) => return Ok(Some(e.to_string())),
+        Err(e) if e.raw_os_error() == Some(nix::errno::Errno::EIO as i32) => {
+            return Ok(Some(e.to_string()));
+        }
         read => read?,
     };
     IS_CHECKING.set(true);
@@ -40,7 +44,16 @@ fn check(bytes: &[u8]) -> Result<(), redb::Error> {
     copy.write(0, bytes)?;
     let mut database = Database::builder().create_with_backend(copy)?;
     database.check_integrity()?;
-    // Every store has a version. An emptied one would otherwise pass for that of a new node, and vote a second time.
-    let has_version = database.begin_read()?.open_table(META)?.get("version")?.is_some();
-    if has_version { Ok(()) } else { Err(redb::Error::Corrupted("it has no version".into())) }
+    // Every store has a version. An emptied one would otherwise pass for that of a new node, and
+    // vote a second time.
+    let has_version = database
+        .begin_read()?
+        .open_table(META)?
+        .get("version")?
+        .is_some();
+    if has_version {
+        Ok(())
+    } else {
+        Err(redb::Error::Corrupted("it has no version".into()))
+    }
 }

@@ -1,14 +1,17 @@
 //! Turns a machine into a node: it proves that it has a token, and gets an id.
 //!
-//! The exchange uses a QUIC connection of its own (ALPN `pulsar-join/2`) with one bidirectional stream:
+//! The exchange uses a QUIC connection of its own (ALPN `pulsar-join/2`) with one bidirectional
+//! stream:
 //!
-//! 1. The new node compares the member's key with the one in the token. With the token's own key, it signs a value that only
-//!    the two ends of this connection know.
+//! 1. The new node compares the member's key with the one in the token. With the token's own key,
+//!    it signs a value that only the two ends of this connection know.
 //! 2. The member looks for the token in the configuration. It reads nothing else before that.
-//! 3. The new node sends its key's hash, name, address and `Level`, and the member proposes it to the cluster. The member replies
-//!    with the new node's id, and the members with their addresses and keys. If the join is refused, it replies with the reason.
+//! 3. The new node sends its key's hash, name, address and `Level`, and the member proposes it to
+//!    the cluster. The member replies with the new node's id, and the members with their addresses
+//!    and keys. If the join is refused, it replies with the reason.
 //!
-//! Excludes: the format of a token (`identity`), how the new node comes up (`membership`, when its daemon starts).
+//! Excludes: the format of a token (`identity`), how the new node comes up (`membership`, when its
+//! daemon starts).
 
 use super::driver::ClusterNode;
 use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, Proof};
@@ -18,7 +21,9 @@ use cluster::ids::NodeId;
 use cluster::member_list::{MemberList, PeerAddr};
 use cluster::node::{Cluster, ProposeError};
 use cluster::shell::clock::unix_seconds;
-use cluster::shell::transport::{ALPN_JOIN, JoinHandler, certificate_of, guest_config, key_of, node_name};
+use cluster::shell::transport::{
+    ALPN_JOIN, JoinHandler, certificate_of, guest_config, key_of, node_name,
+};
 use cluster::{BoxFuture, Timing, VecMap};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -50,8 +55,8 @@ pub enum JoinError {
     Identity(#[from] IdentityError),
     /// No member could be reached.
     #[error(
-        "cannot join through any node that the token names ({0}); check that pulsard runs there and that no firewall blocks UDP, \
-         or use a new token from 'pulsar token'"
+        "cannot join through any node that the token names ({0}); check that pulsard runs there \
+         and that no firewall blocks UDP, or use a new token from 'pulsar token'"
     )]
     Unreachable(String),
     /// The cluster refused the join.
@@ -67,10 +72,18 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// Decodes a request and the level after it. Members of version 0.1.0 ignore all bytes after the request.
+    /// Decodes a request and the level after it. Members of version 0.1.0 ignore all bytes after
+    /// the request.
     pub(crate) fn decode(bytes: &[u8]) -> postcard::Result<(Request, Level)> {
         let (request, rest) = postcard::take_from_bytes(bytes)?;
-        Ok((request, if rest.is_empty() { Level::FIRST } else { postcard::from_bytes(rest)? }))
+        Ok((
+            request,
+            if rest.is_empty() {
+                Level::FIRST
+            } else {
+                postcard::from_bytes(rest)?
+            },
+        ))
     }
 }
 
@@ -96,9 +109,14 @@ pub struct JoinServer {
 }
 
 impl JoinServer {
-    /// Creates a server that sends new nodes the cluster's timing. It refuses all joins until [`JoinServer::serve`] is called.
+    /// Creates a server that sends new nodes the cluster's timing. It refuses all joins until
+    /// [`JoinServer::serve`] is called.
     pub fn new(timing: Timing) -> Arc<Self> {
-        Arc::new(JoinServer { timing, cluster: OnceLock::new(), slots: Arc::new(Semaphore::new(JOINS_MAX)) })
+        Arc::new(JoinServer {
+            timing,
+            cluster: OnceLock::new(),
+            slots: Arc::new(Semaphore::new(JOINS_MAX)),
+        })
     }
 
     /// Starts to admit nodes to this cluster.
@@ -107,23 +125,35 @@ impl JoinServer {
     }
 
     async fn talk(&self, connection: &quinn::Connection) -> Result<(), String> {
-        let cluster = self.cluster.get().and_then(Weak::upgrade).ok_or("this node is starting or stopping")?;
+        let cluster = self
+            .cluster
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or("this node is starting or stopping")?;
         let (mut send, mut recv) = connection.accept_bi().await.map_err(|e| e.to_string())?;
         let mut proof = [0u8; PROOF_BYTES];
         let read = tokio::time::timeout(PROOF_TIME, recv.read_exact(&mut proof)).await;
-        read.map_err(|_| "no proof arrived")?.map_err(|e| e.to_string())?;
+        read.map_err(|_| "no proof arrived")?
+            .map_err(|e| e.to_string())?;
         let proof: Proof = postcard::from_bytes(&proof).map_err(|e| e.to_string())?;
-        let token = proof.token(&shared_value(connection)?).filter(|token| is_valid(&cluster, token));
+        let token = proof
+            .token(&shared_value(connection)?)
+            .filter(|token| is_valid(&cluster, token));
         let answer = if let Some(token) = token {
-            let bytes = recv.read_to_end(REQUEST_BYTES_MAX).await.map_err(|e| e.to_string())?;
+            let bytes = recv
+                .read_to_end(REQUEST_BYTES_MAX)
+                .await
+                .map_err(|e| e.to_string())?;
             match Request::decode(&bytes) {
                 Ok((request, level)) => self.admit(&cluster, request, level, token).await,
-                Err(e) => Answer::Refused(format!("cannot decode the request ({e}); check that both nodes run the same version")),
+                Err(e) => Answer::Refused(format!(
+                    "cannot decode the request ({e}); check that both nodes run the same version"
+                )),
             }
         } else {
             tracing::warn!(from = %connection.remote_address(), "refused a join: its token is unknown or has expired");
-            let why =
-                "the token is not known, has expired, was used up or revoked; print a new one with `pulsar token` on a member";
+            let why = "the token is not known, has expired, was used up or revoked; print a new \
+                       one with `pulsar token` on a member";
             Answer::Refused(why.into())
         };
         let bytes = postcard::to_allocvec(&answer).map_err(|e| e.to_string())?;
@@ -134,57 +164,105 @@ impl JoinServer {
         Ok(())
     }
 
-    async fn admit(&self, cluster: &ClusterNode, request: Request, level: Level, token: [u8; 32]) -> Answer {
+    async fn admit(
+        &self,
+        cluster: &ClusterNode,
+        request: Request,
+        level: Level,
+        token: [u8; 32],
+    ) -> Answer {
         let Request { key, name, addr } = request;
         if level < cluster.view().borrow().config.level {
             return too_old(&name);
         }
         if let Some(other) = lookalike(&cluster.view().borrow().config, &name) {
-            let why = format!("the name {name} differs only in case from node {other}; choose another with --name");
+            let why = format!(
+                "the name {name} differs only in case from node {other}; choose another with \
+                 --name"
+            );
             return Answer::Refused(why);
         }
-        let node = match cluster.propose(Command::NodeAdmit { name: name.clone(), addr: addr.clone(), key, token }).await {
+        let node = match cluster
+            .propose(Command::NodeAdmit {
+                name: name.clone(),
+                addr: addr.clone(),
+                key,
+                token,
+            })
+            .await
+        {
             Ok(Applied::Node(node)) => node,
             Ok(other) => return Answer::Refused(format!("unexpected answer {other:?}")),
             Err(ProposeError::Refused(why)) => return Answer::Refused(why),
             Err(e) => return Answer::Refused(e.to_string()),
         };
         let view = cluster.view().borrow().clone();
-        // The cluster may have switched a feature on just before the admission. After it, features wait for the new node.
+        // The cluster may have switched a feature on just before the admission. After it, features
+        // wait for the new node.
         if level < view.config.level {
-            if let Err(e) = cluster.propose(Command::NodeRemove { node, accept_loss: false }).await {
-                tracing::warn!("cannot undo the join of {name}: {e}; run 'pulsar node remove {name}'");
+            if let Err(e) = cluster
+                .propose(Command::NodeRemove {
+                    node,
+                    accept_loss: false,
+                })
+                .await
+            {
+                tracing::warn!(
+                    "cannot undo the join of {name}: {e}; run 'pulsar node remove {name}'"
+                );
             }
             return too_old(&name);
         }
         tracing::info!("{name} at {addr} joins as {node}");
-        let (cluster_name, members) = (view.config.name.clone(), MemberList::from(&*view.config).nodes);
-        Answer::Welcome(Box::new(Welcome { node, cluster_name, timing: self.timing, members }))
+        let (cluster_name, members) = (
+            view.config.name.clone(),
+            MemberList::from(&*view.config).nodes,
+        );
+        Answer::Welcome(Box::new(Welcome {
+            node,
+            cluster_name,
+            timing: self.timing,
+            members,
+        }))
     }
 }
 
-/// A node whose name differs from this one only in case. `Config::apply` cannot refuse it: all versions must agree there.
+/// A node whose name differs from this one only in case. `Config::apply` cannot refuse it: all
+/// versions must agree there.
 fn lookalike<'a>(config: &'a Config, name: &str) -> Option<&'a str> {
-    config.nodes.values().map(|node| &*node.name).find(|other| *other != name && other.eq_ignore_ascii_case(name))
+    config
+        .nodes
+        .values()
+        .map(|node| &*node.name)
+        .find(|other| *other != name && other.eq_ignore_ascii_case(name))
 }
 
 fn too_old(name: &str) -> Answer {
     tracing::warn!("refused the join of {name}: its version is too old");
     Answer::Refused(format!(
-        "this machine's version of Pulsar lacks features that the cluster uses; install version {} or newer here, and join again",
+        "this machine's version of Pulsar lacks features that the cluster uses; install version \
+         {} or newer here, and join again",
         env!("CARGO_PKG_VERSION")
     ))
 }
 
 /// Whether the cluster has issued this token, and it has not expired.
 fn is_valid(cluster: &ClusterNode, token: &[u8; 32]) -> bool {
-    cluster.view().borrow().config.tokens.get(token).is_some_and(|info| info.expires_unix > unix_seconds())
+    cluster
+        .view()
+        .borrow()
+        .config
+        .tokens
+        .get(token)
+        .is_some_and(|info| info.expires_unix > unix_seconds())
 }
 
 /// A value that only the two ends of a connection know.
 fn shared_value(connection: &quinn::Connection) -> Result<[u8; 32], String> {
     let mut value = [0; 32];
-    connection.export_keying_material(&mut value, b"EXPORTER-pulsar-join", b"").map_err(|_| "the connection has no keys yet")?;
+    connection
+        .export_keying_material(&mut value, b"EXPORTER-pulsar-join", b"")
+        .map_err(|_| "the connection has no keys yet")?;
     Ok(value)
 }
 
@@ -196,7 +274,10 @@ impl JoinHandler for Handler {
         let server = Arc::clone(&self.0);
         Box::pin(async move {
             let Ok(_slot) = Arc::clone(&server.slots).try_acquire_owned() else {
-                return connection.close(2u32.into(), b"too many nodes are joining at once; try again");
+                return connection.close(
+                    2u32.into(),
+                    b"too many nodes are joining at once; try again",
+                );
             };
             match tokio::time::timeout(JOIN_TIME, server.talk(&connection)).await {
                 Ok(Ok(())) => {}
@@ -208,23 +289,41 @@ impl JoinHandler for Handler {
     }
 }
 
-/// Makes this machine a node of the cluster that the token is for, and fills its state directory. `addr` is the `host:port` at
-/// which the other nodes reach this one. Start the daemon afterwards.
+/// Makes this machine a node of the cluster that the token is for, and fills its state directory.
+/// `addr` is the `host:port` at which the other nodes reach this one. Start the daemon afterwards.
 ///
 /// # Errors
 /// If there is a node in the directory already, no member can be reached, or the cluster refuses.
-pub async fn join(dir: &Path, token: &JoinToken, name: &str, addr: &str) -> Result<NodeId, JoinError> {
+pub async fn join(
+    dir: &Path,
+    token: &JoinToken,
+    name: &str,
+    addr: &str,
+) -> Result<NodeId, JoinError> {
     let new = NewState::prepare(dir)?;
     let key = NodeKey::create()?;
-    let request = (Request { key: key.hash(), name: name.to_owned(), addr: addr.to_owned() }, Level::OWN);
+    let request = (
+        Request {
+            key: key.hash(),
+            name: name.to_owned(),
+            addr: addr.to_owned(),
+        },
+        Level::OWN,
+    );
     let mut tried = Vec::new();
     for member in &token.members {
         let at = &member.addr;
         match tokio::time::timeout(JOIN_TIME, ask(token, member, &request)).await {
             Ok(Ok(Answer::Refused(why))) => return Err(JoinError::Refused(why)),
             Ok(Ok(Answer::Welcome(welcome))) => {
-                let Welcome { node, cluster_name, timing, members } = *welcome;
-                // Creates the store now, because the daemon would later treat a missing store as a loss of state.
+                let Welcome {
+                    node,
+                    cluster_name,
+                    timing,
+                    members,
+                } = *welcome;
+                // Creates the store now, because the daemon would later treat a missing store as a
+                // loss of state.
                 drop(new.store()?);
                 new.finish(&Identity {
                     cluster: token.cluster,
@@ -233,7 +332,11 @@ pub async fn join(dir: &Path, token: &JoinToken, name: &str, addr: &str) -> Resu
                     name: name.to_owned(),
                     addr: addr.to_owned(),
                     timing,
-                    peers: members.iter().filter(|(id, _)| **id != node).map(|(id, peer)| (*id, peer.addr.clone())).collect(),
+                    peers: members
+                        .iter()
+                        .filter(|(id, _)| **id != node)
+                        .map(|(id, peer)| (*id, peer.addr.clone()))
+                        .collect(),
                     authority: Vec::new(),
                     authority_key: Vec::new(),
                     certificate: key.certify(node, &token.cluster)?.to_vec(),
@@ -249,25 +352,52 @@ pub async fn join(dir: &Path, token: &JoinToken, name: &str, addr: &str) -> Resu
     Err(JoinError::Unreachable(tried.join("; ")))
 }
 
-async fn ask(token: &JoinToken, member: &Contact, request: &impl Serialize) -> Result<Answer, String> {
+async fn ask(
+    token: &JoinToken,
+    member: &Contact,
+    request: &impl Serialize,
+) -> Result<Answer, String> {
     let text = |e: &dyn std::fmt::Display| e.to_string();
     let config = guest_config(ALPN_JOIN).map_err(|e| text(&e))?;
-    let addr = tokio::net::lookup_host(&member.addr).await.map_err(|e| text(&e))?.next().ok_or("the name has no address")?;
-    let local: std::net::SocketAddr = if addr.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0u16; 8], 0).into() };
+    let addr = tokio::net::lookup_host(&member.addr)
+        .await
+        .map_err(|e| text(&e))?
+        .next()
+        .ok_or("the name has no address")?;
+    let local: std::net::SocketAddr = if addr.is_ipv4() {
+        ([0, 0, 0, 0], 0).into()
+    } else {
+        ([0u16; 8], 0).into()
+    };
     let endpoint = quinn::Endpoint::client(local).map_err(|e| text(&e))?;
-    let connecting = endpoint.connect_with(config, addr, &node_name(member.node, &token.cluster)).map_err(|e| text(&e))?;
-    let connection = tokio::time::timeout(DIAL_TIME, connecting).await.map_err(|_| "no answer")?.map_err(|e| text(&e))?;
+    let connecting = endpoint
+        .connect_with(config, addr, &node_name(member.node, &token.cluster))
+        .map_err(|e| text(&e))?;
+    let connection = tokio::time::timeout(DIAL_TIME, connecting)
+        .await
+        .map_err(|_| "no answer")?
+        .map_err(|e| text(&e))?;
     let key = certificate_of(&connection).and_then(|certificate| key_of(&certificate));
     if !key.is_some_and(|key| member.has(&key)) {
         return Err("the node at this address does not have the key that the token names".into());
     }
     let (mut send, mut recv) = connection.open_bi().await.map_err(|e| text(&e))?;
-    let proof = token.prove(&shared_value(&connection)?).map_err(|e| text(&e))?;
-    for bytes in [postcard::to_allocvec(&proof), postcard::to_allocvec(request)] {
-        send.write_all(&bytes.map_err(|e| text(&e))?).await.map_err(|e| text(&e))?;
+    let proof = token
+        .prove(&shared_value(&connection)?)
+        .map_err(|e| text(&e))?;
+    for bytes in [
+        postcard::to_allocvec(&proof),
+        postcard::to_allocvec(request),
+    ] {
+        send.write_all(&bytes.map_err(|e| text(&e))?)
+            .await
+            .map_err(|e| text(&e))?;
     }
     send.finish().map_err(|e| text(&e))?;
-    let bytes = recv.read_to_end(ANSWER_BYTES_MAX).await.map_err(|e| text(&e))?;
+    let bytes = recv
+        .read_to_end(ANSWER_BYTES_MAX)
+        .await
+        .map_err(|e| text(&e))?;
     connection.close(0u32.into(), b"");
     let _ = tokio::time::timeout(Duration::from_secs(1), endpoint.wait_idle()).await;
     postcard::from_bytes(&bytes).map_err(|e| text(&e))
@@ -281,41 +411,90 @@ mod tests {
     use cluster::config::PoolCommand;
 
     fn request(node: u8) -> Request {
-        Request { key: [node; 32], name: format!("n{node}"), addr: format!("127.0.0.1:{node}") }
+        Request {
+            key: [node; 32],
+            name: format!("n{node}"),
+            addr: format!("127.0.0.1:{node}"),
+        }
     }
 
     /// Version 0.1.0 decodes a request in this way.
     #[test]
     fn old_members_ignore_the_level() {
         let bytes = postcard::to_allocvec(&(request(2), Level::OWN)).unwrap();
-        assert_eq!(postcard::from_bytes::<Request>(&bytes).unwrap().addr, request(2).addr);
+        assert_eq!(
+            postcard::from_bytes::<Request>(&bytes).unwrap().addr,
+            request(2).addr
+        );
     }
 
     /// A bare request is what version 0.1.0 sends.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_pool_keeps_old_versions_out() {
         let dir = tempfile::tempdir().unwrap();
-        let addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let token = state::init(dir.path(), "n1", &addr.to_string(), "test", Timing::quick()).unwrap();
-        let running = launch(state::open(dir.path()).unwrap(), addr, None).await.unwrap();
+        let addr = std::net::TcpListener::bind("127.0.0.1:0")
+            .unwrap()
+            .local_addr()
+            .unwrap();
+        let token =
+            state::init(dir.path(), "n1", &addr.to_string(), "test", Timing::quick()).unwrap();
+        let running = launch(state::open(dir.path()).unwrap(), addr, None)
+            .await
+            .unwrap();
         let (cluster, member) = (&running.cluster, &token.members[0]);
         cluster.view().wait_for(|view| view.member).await.unwrap();
-        let nodes = || cluster.view().borrow().config.nodes.keys().copied().collect();
-        assert!(matches!(ask(&token, member, &request(2)).await, Ok(Answer::Welcome(_))));
+        let nodes = || {
+            cluster
+                .view()
+                .borrow()
+                .config
+                .nodes
+                .keys()
+                .copied()
+                .collect()
+        };
+        assert!(matches!(
+            ask(&token, member, &request(2)).await,
+            Ok(Answer::Welcome(_))
+        ));
 
-        cluster.propose(Command::Pool(PoolCommand::Enable(nodes()))).await.unwrap();
+        cluster
+            .propose(Command::Pool(PoolCommand::Enable(nodes())))
+            .await
+            .unwrap();
         let before = nodes();
         let answer = ask(&token, member, &request(3)).await;
         assert!(matches!(answer, Ok(Answer::Refused(why)) if why.contains("install version")));
         assert_eq!(nodes(), before);
-        assert!(matches!(ask(&token, member, &(request(3), Level::POOL)).await, Ok(Answer::Welcome(_))));
+        assert!(matches!(
+            ask(&token, member, &(request(3), Level::POOL)).await,
+            Ok(Answer::Welcome(_))
+        ));
 
-        cluster.propose(Command::Pool(PoolCommand::EnableShrinking(nodes()))).await.unwrap();
-        assert!(matches!(ask(&token, member, &(request(4), Level::POOL)).await, Ok(Answer::Refused(_))));
-        assert!(matches!(ask(&token, member, &(request(4), Level::SHRINKING)).await, Ok(Answer::Welcome(_))));
+        cluster
+            .propose(Command::Pool(PoolCommand::EnableShrinking(nodes())))
+            .await
+            .unwrap();
+        assert!(matches!(
+            ask(&token, member, &(request(4), Level::POOL)).await,
+            Ok(Answer::Refused(_))
+        ));
+        assert!(matches!(
+            ask(&token, member, &(request(4), Level::SHRINKING)).await,
+            Ok(Answer::Welcome(_))
+        ));
 
-        cluster.propose(Command::Pool(PoolCommand::EnableSafeguards(nodes()))).await.unwrap();
-        assert!(matches!(ask(&token, member, &(request(5), Level::SHRINKING)).await, Ok(Answer::Refused(_))));
-        assert!(matches!(ask(&token, member, &(request(5), Level::OWN)).await, Ok(Answer::Welcome(_))));
+        cluster
+            .propose(Command::Pool(PoolCommand::EnableSafeguards(nodes())))
+            .await
+            .unwrap();
+        assert!(matches!(
+            ask(&token, member, &(request(5), Level::SHRINKING)).await,
+            Ok(Answer::Refused(_))
+        ));
+        assert!(matches!(
+            ask(&token, member, &(request(5), Level::OWN)).await,
+            Ok(Answer::Welcome(_))
+        ));
     }
 }

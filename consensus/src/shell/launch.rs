@@ -1,4 +1,5 @@
-//! Assembles the cluster part of a daemon: state directory, clock, QUIC transport, and the node that runs on them.
+//! Assembles the cluster part of a daemon: state directory, clock, QUIC transport, and the node
+//! that runs on them.
 
 use super::driver::{ClusterNode, Options, StartError, start};
 use super::identity::{Contact, Identity, IdentityError, JoinToken, random};
@@ -23,7 +24,8 @@ pub struct Running {
     pub transport: Arc<QuicTransport>,
     /// This node's identity.
     pub identity: Identity,
-    /// The error while there is no space to write the configuration. The write waits until space is available.
+    /// The error while there is no space to write the configuration. The write waits until space is
+    /// available.
     pub lacks_space: watch::Receiver<Option<String>>,
     _lock: StateLock,
 }
@@ -47,10 +49,21 @@ pub enum LaunchError {
     Identity(#[from] IdentityError),
 }
 
-/// Runs a node from its state directory (see [`super::state::open`]). Its sockets are bound to `listen`. `addr` is the
-/// `host:port` at which the others reach it, if that has changed since it joined.
-pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -> Result<Running, LaunchError> {
-    let StateDir { identity, store, peers, disks, lock } = state;
+/// Runs a node from its state directory (see [`super::state::open`]). Its sockets are bound to
+/// `listen`. `addr` is the `host:port` at which the others reach it, if that has changed since it
+/// joined.
+pub async fn launch(
+    state: StateDir,
+    listen: SocketAddr,
+    addr: Option<String>,
+) -> Result<Running, LaunchError> {
+    let StateDir {
+        identity,
+        store,
+        peers,
+        disks,
+        lock,
+    } = state;
     let life = store.load().map_err(StartError::from)?.incarnation;
     let lacks_space = store.wait_for_space();
     let join = JoinServer::new(identity.timing);
@@ -64,7 +77,10 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
         timing: identity.timing,
     })
     .await
-    .map_err(|source| LaunchError::Listen { addr: listen, source })?;
+    .map_err(|source| LaunchError::Listen {
+        addr: listen,
+        source,
+    })?;
     let key = identity.key_hash();
     let cluster = start(Options {
         me: identity.node,
@@ -81,40 +97,80 @@ pub async fn launch(state: StateDir, listen: SocketAddr, addr: Option<String>) -
     if let Some(key) = key {
         tokio::spawn(register_key(Arc::downgrade(&cluster), identity.node, key));
     }
-    Ok(Running { cluster, transport, identity, lacks_space, _lock: lock })
+    Ok(Running {
+        cluster,
+        transport,
+        identity,
+        lacks_space,
+        _lock: lock,
+    })
 }
 
 /// Registers the key of a node that joined before the configuration had keys.
 async fn register_key(cluster: Weak<ClusterNode>, node: NodeId, key: [u8; 32]) {
-    let Some(mut views) = cluster.upgrade().map(|cluster| cluster.view()) else { return };
+    let Some(mut views) = cluster.upgrade().map(|cluster| cluster.view()) else {
+        return;
+    };
     // The leader may refuse this node until its key is known. Other members forward the request.
-    while views.wait_for(|view| view.config.nodes.contains_key(&node)).await.is_ok() {
-        let is_known = views.borrow().config.nodes.get(&node).is_none_or(|node| node.key.is_some());
-        let Some(cluster) = cluster.upgrade().filter(|_| !is_known) else { return };
+    while views
+        .wait_for(|view| view.config.nodes.contains_key(&node))
+        .await
+        .is_ok()
+    {
+        let is_known = views
+            .borrow()
+            .config
+            .nodes
+            .get(&node)
+            .is_none_or(|node| node.key.is_some());
+        let Some(cluster) = cluster.upgrade().filter(|_| !is_known) else {
+            return;
+        };
         match cluster.propose(Command::NodeKey { node, key }).await {
             Err(ProposeError::Unavailable) => {}
-            Err(ProposeError::Refused(why)) => return tracing::error!("cannot register this node's key with the cluster: {why}"),
+            Err(ProposeError::Refused(why)) => {
+                return tracing::error!("cannot register this node's key with the cluster: {why}");
+            }
             Ok(_) => return,
         }
     }
 }
 
 impl Running {
-    /// Creates a join token that expires after `lifetime` and admits `uses` machines (`None`: any number).
-    pub async fn token(&self, lifetime: Duration, uses: Option<u32>) -> Result<JoinToken, ProposeError> {
+    /// Creates a join token that expires after `lifetime` and admits `uses` machines (`None`: any
+    /// number).
+    pub async fn token(
+        &self,
+        lifetime: Duration,
+        uses: Option<u32>,
+    ) -> Result<JoinToken, ProposeError> {
         let view = self.cluster.view().borrow().clone();
-        // Includes this node even if it has only just started and is not up in the configuration yet.
+        // Includes this node even if it has only just started and is not up in the configuration
+        // yet.
         let me = self.identity.node;
-        let up = view.config.nodes.iter().filter(|(id, node)| node.up || **id == me);
+        let up = view
+            .config
+            .nodes
+            .iter()
+            .filter(|(id, node)| node.up || **id == me);
         let own_key = self.identity.key_hash();
         let key_of = |id: &NodeId, key: Option<[u8; 32]>| key.or(own_key.filter(|_| *id == me));
-        let mut members = Vec::from_iter(up.filter_map(|(id, node)| Some(Contact::new(*id, &node.addr, &key_of(id, node.key)?))));
+        let mut members =
+            Vec::from_iter(up.filter_map(|(id, node)| {
+                Some(Contact::new(*id, &node.addr, &key_of(id, node.key)?))
+            }));
         // This node comes first, because it is known to be running.
         members.sort_by_key(|contact| (contact.node != me, contact.node));
         let refused = |e: IdentityError| ProposeError::Refused(e.to_string());
         let token = JoinToken::create(self.identity.cluster, members).map_err(refused)?;
         let expires_unix = unix_seconds().saturating_add(lifetime.as_secs());
-        self.cluster.propose(Command::TokenIssue { hash: token.hash().map_err(refused)?, expires_unix, uses }).await?;
+        self.cluster
+            .propose(Command::TokenIssue {
+                hash: token.hash().map_err(refused)?,
+                expires_unix,
+                uses,
+            })
+            .await?;
         Ok(token)
     }
 

@@ -1,6 +1,7 @@
 //! The code that runs the cores and touches the operating system.
 //!
-//! Only joining, the store on disk and the state directory use system calls. The driver also runs in the simulator.
+//! Only joining, the store on disk and the state directory use system calls. The driver also runs
+//! in the simulator.
 
 #![allow(clippy::disallowed_methods, reason = "shells may read clocks")]
 

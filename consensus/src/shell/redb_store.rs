@@ -1,7 +1,7 @@
 //! The store on disk: one `redb` file in the state directory.
 //!
-//! Tables: `log` (index → entry, `postcard`) and `meta` (name → value, `postcard`): `version`, `memory`, `incarnation`,
-//! `hard`, `snapshot`. A batch is one transaction.
+//! Tables: `log` (index → entry, `postcard`) and `meta` (name → value, `postcard`): `version`,
+//! `memory`, `incarnation`, `hard`, `snapshot`. A batch is one transaction.
 //!
 //! Excludes: the search for damage (`integrity`).
 
@@ -10,7 +10,9 @@ use crate::machine::Request;
 use crate::store::{Batch, EntryKind, Hard, LogEntry, Saved, SnapshotData, Store, StoreError};
 use cluster::ids::Incarnation;
 use cluster::{BoxFuture, Command, watch};
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction};
+use redb::{
+    Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::Path;
@@ -52,7 +54,13 @@ impl RedbStore {
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let at = |e: redb::DatabaseError| StoreError(format!("{}: {e}", path.display()));
         let mut options = std::fs::OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(false).open(path).map_err(|e| at(e.into()))?;
+        let file = options
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path)
+            .map_err(|e| at(e.into()))?;
         let space_wait = Arc::<SpaceWait>::default();
         let file = PatientFile::new(file, Arc::clone(&space_wait)).map_err(at)?;
         let mut database = Database::builder().create_with_backend(file).map_err(at)?;
@@ -62,23 +70,36 @@ impl RedbStore {
         {
             let mut log = write.open_table(LOG).map_err(failed)?;
             let mut meta = write.open_table(META).map_err(failed)?;
-            let version = meta.get("version").map_err(failed)?.map(|v| decode::<u32>(v.value())).transpose()?;
+            let version = meta
+                .get("version")
+                .map_err(failed)?
+                .map(|v| decode::<u32>(v.value()))
+                .transpose()?;
             match version {
                 Some(1) => upgrade_first(&mut log)?,
                 None | Some(2..=VERSION) => {}
                 Some(other) => {
-                    let text = format!("{} is of version {other}, this program reads versions 1 to {VERSION}", path.display());
+                    let text = format!(
+                        "{} is of version {other}, this program reads versions 1 to {VERSION}",
+                        path.display()
+                    );
                     return Err(StoreError(text));
                 }
             }
-            // The tables are the same. But an older program would not know newer commands in the log, so this keeps it out.
-            meta.insert("version", encode(&VERSION)?.as_slice()).map_err(failed)?;
+            // The tables are the same. But an older program would not know newer commands in the
+            // log, so this keeps it out.
+            meta.insert("version", encode(&VERSION)?.as_slice())
+                .map_err(failed)?;
         }
         write.commit().map_err(failed)?;
-        Ok(RedbStore { database: Arc::new(database), space_wait })
+        Ok(RedbStore {
+            database: Arc::new(database),
+            space_wait,
+        })
     }
 
-    /// From now on, a write that finds no space waits instead of failing. The returned receiver shows the error meanwhile.
+    /// From now on, a write that finds no space waits instead of failing. The returned receiver
+    /// shows the error meanwhile.
     pub fn wait_for_space(&self) -> watch::Receiver<Option<String>> {
         self.space_wait.is_patient.store(true, Ordering::Release);
         self.space_wait.lacks.subscribe()
@@ -90,8 +111,9 @@ impl RedbStore {
     }
 }
 
-/// Keeps the meaning of the commands in a log of version 1. The entries carry it themselves, because Raft copies them to other nodes.
-/// A later version of the store says that its program has applied the whole log with today's meaning.
+/// Keeps the meaning of the commands in a log of version 1. The entries carry it themselves,
+/// because Raft copies them to other nodes. A later version of the store says that its program has
+/// applied the whole log with today's meaning.
 fn upgrade_first(log: &mut Table<'_, u64, &[u8]>) -> Result<(), StoreError> {
     let mut changed = Vec::new();
     for item in log.iter().map_err(failed)? {
@@ -101,14 +123,21 @@ fn upgrade_first(log: &mut Table<'_, u64, &[u8]>) -> Result<(), StoreError> {
             && let Command::NodesDown { nodes } = request.command
         {
             request.command = Command::FirstNodesDown { nodes };
-            changed.push(LogEntry { data: encode(&request)?, ..entry });
+            changed.push(LogEntry {
+                data: encode(&request)?,
+                ..entry
+            });
         }
     }
-    changed.iter().try_for_each(|entry| log.insert(entry.index, encode(entry)?.as_slice()).map(drop).map_err(failed))
+    changed.iter().try_for_each(|entry| {
+        log.insert(entry.index, encode(entry)?.as_slice())
+            .map(drop)
+            .map_err(failed)
+    })
 }
 
-/// Begins a transaction that commits in two phases. After a crash, `redb` would otherwise take a damaged commit for an unfinished
-/// one, and silently drop it with the vote that it holds.
+/// Begins a transaction that commits in two phases. After a crash, `redb` would otherwise take a
+/// damaged commit for an unfinished one, and silently drop it with the vote that it holds.
 fn begin(database: &Database) -> Result<WriteTransaction, StoreError> {
     let mut write = database.begin_write().map_err(failed)?;
     write.set_two_phase_commit(true);
@@ -116,18 +145,38 @@ fn begin(database: &Database) -> Result<WriteTransaction, StoreError> {
 }
 
 fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
-    let Batch { memory, incarnation, snapshot, reset_log, compact_to, entries, hard, lazy } = batch;
+    let Batch {
+        memory,
+        incarnation,
+        snapshot,
+        reset_log,
+        compact_to,
+        entries,
+        hard,
+        lazy,
+    } = batch;
     let mut write = begin(database)?;
     if lazy {
         write.set_durability(Durability::None).map_err(failed)?;
     }
     {
         let mut meta = write.open_table(META).map_err(failed)?;
-        let mut put = |name: &str, value: Vec<u8>| meta.insert(name, value.as_slice()).map(|_| ()).map_err(failed);
-        memory.iter().try_for_each(|memory| put("memory", encode(memory)?))?;
-        incarnation.iter().try_for_each(|incarnation| put("incarnation", encode(incarnation)?))?;
-        snapshot.iter().try_for_each(|snapshot| put("snapshot", encode(snapshot)?))?;
-        hard.iter().try_for_each(|hard| put("hard", encode(hard)?))?;
+        let mut put = |name: &str, value: Vec<u8>| {
+            meta.insert(name, value.as_slice())
+                .map(|_| ())
+                .map_err(failed)
+        };
+        memory
+            .iter()
+            .try_for_each(|memory| put("memory", encode(memory)?))?;
+        incarnation
+            .iter()
+            .try_for_each(|incarnation| put("incarnation", encode(incarnation)?))?;
+        snapshot
+            .iter()
+            .try_for_each(|snapshot| put("snapshot", encode(snapshot)?))?;
+        hard.iter()
+            .try_for_each(|hard| put("hard", encode(hard)?))?;
         let mut log = write.open_table(LOG).map_err(failed)?;
         if reset_log {
             log.retain(|_, _| false).map_err(failed)?;
@@ -139,7 +188,8 @@ fn save(database: &Database, batch: Batch) -> Result<(), StoreError> {
             log.retain_in(first.index.., |_, _| false).map_err(failed)?;
         }
         for entry in &entries {
-            log.insert(entry.index, encode(entry)?.as_slice()).map_err(failed)?;
+            log.insert(entry.index, encode(entry)?.as_slice())
+                .map_err(failed)?;
         }
     }
     write.commit().map_err(failed)
@@ -154,14 +204,24 @@ impl Store for RedbStore {
             memory: get("memory")?.map_or(Ok(0), |v| decode(v.value()))?,
             incarnation: get("incarnation")?.map_or(Ok(Incarnation(0)), |v| decode(v.value()))?,
             hard: get("hard")?.map_or(Ok(Hard::default()), |v| decode(v.value()))?,
-            snapshot: get("snapshot")?.map_or_else(|| Ok(SnapshotData::default()), |v| decode(v.value()))?,
+            snapshot: get("snapshot")?
+                .map_or_else(|| Ok(SnapshotData::default()), |v| decode(v.value()))?,
             entries: Vec::new(),
         };
-        for item in read.open_table(LOG).map_err(failed)?.iter().map_err(failed)? {
+        for item in read
+            .open_table(LOG)
+            .map_err(failed)?
+            .iter()
+            .map_err(failed)?
+        {
             let (index, entry) = item.map_err(failed)?;
             let entry: LogEntry = decode(entry.value())?;
             if entry.index != index.value() {
-                return Err(StoreError(format!("entry {} of the log is in the place of {}", entry.index, index.value())));
+                return Err(StoreError(format!(
+                    "entry {} of the log is in the place of {}",
+                    entry.index,
+                    index.value()
+                )));
             }
             saved.entries.push(entry);
         }
@@ -170,7 +230,11 @@ impl Store for RedbStore {
 
     fn save(&self, batch: Batch) -> BoxFuture<'_, Result<(), StoreError>> {
         let database = Arc::clone(&self.database);
-        Box::pin(async move { tokio::task::spawn_blocking(move || save(&database, batch)).await.map_err(failed)? })
+        Box::pin(async move {
+            tokio::task::spawn_blocking(move || save(&database, batch))
+                .await
+                .map_err(failed)?
+        })
     }
 }
 
@@ -180,27 +244,54 @@ mod tests {
     use crate::raft::decode_machine;
     use crate::raft::refound::newest;
 
-    /// Logs of random commands that a release has applied (`tests/formats/logs.sh`). `version` is that of its store.
+    /// Logs of random commands that a release has applied (`tests/formats/logs.sh`). `version` is
+    /// that of its store.
     #[track_caller]
     fn reach_their_writers_state(commit: &str, version: u32) {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/formats/{commit}.logs"));
+        let file =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/formats/{commit}.logs"));
         type Encoded = Vec<u8>;
-        let logs: Vec<(Encoded, Vec<Encoded>, Encoded)> = decode(&std::fs::read(file).unwrap()).unwrap();
+        let logs: Vec<(Encoded, Vec<Encoded>, Encoded)> =
+            decode(&std::fs::read(file).unwrap()).unwrap();
         assert!(!logs.is_empty());
         for (number, (machine, entries, last)) in logs.into_iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let open = || RedbStore::open(&dir.path().join("raft.redb")).unwrap();
-            let entries = (2..).zip(entries).map(|(index, data)| LogEntry { index, term: 1, kind: EntryKind::Normal, data });
-            let snapshot = Some(SnapshotData { index: 1, term: 1, machine, ..SnapshotData::default() });
+            let entries = (2..).zip(entries).map(|(index, data)| LogEntry {
+                index,
+                term: 1,
+                kind: EntryKind::Normal,
+                data,
+            });
+            let snapshot = Some(SnapshotData {
+                index: 1,
+                term: 1,
+                machine,
+                ..SnapshotData::default()
+            });
             let store = open();
-            store.save_blocking(Batch { snapshot, entries: entries.collect(), ..Batch::default() }).unwrap();
+            store
+                .save_blocking(Batch {
+                    snapshot,
+                    entries: entries.collect(),
+                    ..Batch::default()
+                })
+                .unwrap();
             let write = begin(&store.database).unwrap();
-            write.open_table(META).unwrap().insert("version", encode(&version).unwrap().as_slice()).unwrap();
+            write
+                .open_table(META)
+                .unwrap()
+                .insert("version", encode(&version).unwrap().as_slice())
+                .unwrap();
             write.commit().unwrap();
             drop(store);
             for start in 1..=2 {
                 let replayed = newest(&open().load().unwrap()).unwrap();
-                assert_eq!(replayed, decode_machine(&last).unwrap().config, "log {number} of {commit}, start {start}");
+                assert_eq!(
+                    replayed,
+                    decode_machine(&last).unwrap().config,
+                    "log {number} of {commit}, start {start}"
+                );
             }
         }
     }
@@ -228,19 +319,43 @@ mod tests {
             let store = RedbStore::open(&path).unwrap();
             assert_eq!(store.load().unwrap(), expected, "round {round}");
             for _ in 0..10 {
-                let last = expected.entries.last().map_or(expected.snapshot.index, |e| e.index);
-                let mut batch = Batch { lazy: rng.one_in(3), ..Batch::default() };
+                let last = expected
+                    .entries
+                    .last()
+                    .map_or(expected.snapshot.index, |e| e.index);
+                let mut batch = Batch {
+                    lazy: rng.one_in(3),
+                    ..Batch::default()
+                };
                 match rng.below(4) {
-                    0 => (batch.memory, batch.incarnation) = (Some(7), Some(Incarnation(rng.below(100)))),
-                    1 => batch.hard = Some(Hard { term: rng.below(9), vote: 1, commit: rng.below(9) }),
+                    0 => {
+                        (batch.memory, batch.incarnation) =
+                            (Some(7), Some(Incarnation(rng.below(100))))
+                    }
+                    1 => {
+                        batch.hard = Some(Hard {
+                            term: rng.below(9),
+                            vote: 1,
+                            commit: rng.below(9),
+                        })
+                    }
                     2 if last > expected.snapshot.index => {
-                        batch.snapshot = Some(SnapshotData { index: last, machine: vec![1, 2], ..SnapshotData::default() });
+                        batch.snapshot = Some(SnapshotData {
+                            index: last,
+                            machine: vec![1, 2],
+                            ..SnapshotData::default()
+                        });
                         batch.compact_to = Some(last - 1);
                     }
                     _ => {
                         let first = last + 1 - rng.below(2).min(expected.entries.len() as u64);
                         batch.entries = (first..first + 3)
-                            .map(|index| LogEntry { index, term: rng.below(5), kind: EntryKind::Normal, data: vec![7; 5] })
+                            .map(|index| LogEntry {
+                                index,
+                                term: rng.below(5),
+                                kind: EntryKind::Normal,
+                                data: vec![7; 5],
+                            })
                             .collect();
                     }
                 }

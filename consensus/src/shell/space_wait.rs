@@ -1,10 +1,10 @@
-//! The file of the store. If its file system is full, calls wait until there is space. `redb` would otherwise fail, and reject
-//! all later calls.
+//! The file of the store. If its file system is full, calls wait until there is space. `redb` would
+//! otherwise fail, and reject all later calls.
 //!
 //! Invariants:
 //! - Those of [`Unflushed`].
-//! - Calls wait only while [`SpaceWait::is_patient`] is set. Earlier, a command that creates a node should fail. Later, the
-//!   daemon must be able to exit.
+//! - Calls wait only while [`SpaceWait::is_patient`] is set. Earlier, a command that creates a node
+//!   should fail. Later, the daemon must be able to exit.
 
 use bytes::Bytes;
 use cluster::unflushed::{Unflushed, is_no_space};
@@ -32,7 +32,8 @@ pub(super) struct SpaceWait {
 
 impl SpaceWait {
     fn tell(&self, lacks: Option<String>) {
-        self.lacks.send_if_modified(|old| std::mem::replace(old, lacks) != *old);
+        self.lacks
+            .send_if_modified(|old| std::mem::replace(old, lacks) != *old);
     }
 }
 
@@ -54,7 +55,12 @@ impl std::fmt::Debug for PatientFile {
 impl PatientFile {
     pub(super) fn new(file: File, space_wait: Arc<SpaceWait>) -> Result<Self, redb::DatabaseError> {
         let space = file.try_clone()?;
-        let file = PatientFile { file: FileBackend::new(file)?, space, unflushed: Mutex::default(), space_wait };
+        let file = PatientFile {
+            file: FileBackend::new(file)?,
+            space,
+            unflushed: Mutex::default(),
+            space_wait,
+        };
         // Files of older versions have holes, so their space is reserved here.
         if let Err(error) = file.reserve(file.file.len()?) {
             tracing::debug!("cannot reserve space for the store: {error}");
@@ -79,7 +85,10 @@ impl PatientFile {
         let mut waited = false;
         loop {
             match call() {
-                Err(error) if is_no_space(&error) && self.space_wait.is_patient.load(Ordering::Acquire) => {
+                Err(error)
+                    if is_no_space(&error)
+                        && self.space_wait.is_patient.load(Ordering::Acquire) =>
+                {
                     self.space_wait.tell(Some(error.to_string()));
                     waited = true;
                     std::thread::sleep(PAUSE);
@@ -114,7 +123,10 @@ impl StorageBackend for PatientFile {
         self.wait(|| {
             let (last, in_doubt) = unflushed.begin_flush();
             if in_doubt {
-                unflushed.writes().iter().try_for_each(|(offset, parts)| self.file.write(*offset, &parts.concat()))?;
+                unflushed
+                    .writes()
+                    .iter()
+                    .try_for_each(|(offset, parts)| self.file.write(*offset, &parts.concat()))?;
             }
             self.file.sync_data().map(|()| unflushed.cover(last))
         })
@@ -122,7 +134,9 @@ impl StorageBackend for PatientFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.wait(|| self.file.write(offset, data))?;
-        self.unflushed.lock().push(offset, vec![Bytes::copy_from_slice(data)]);
+        self.unflushed
+            .lock()
+            .push(offset, vec![Bytes::copy_from_slice(data)]);
         Ok(())
     }
 

@@ -8,9 +8,9 @@
 //! | `raft.redb.damaged` | the previous store, after it failed its check |
 //! | `state.lock` | locked while a daemon uses the directory |
 //!
-//! `identity` holds the magic `PLSRNODE`, the version (u16 little-endian), blake3 of the rest (32 bytes), and the rest in
-//! `postcard`, followed by the members at that time. It is written last. A directory without it was not completed, and can be
-//! used again.
+//! `identity` holds the magic `PLSRNODE`, the version (u16 little-endian), blake3 of the rest (32
+//! bytes), and the rest in `postcard`, followed by the members at that time. It is written last. A
+//! directory without it was not completed, and can be used again.
 
 use super::identity::{Contact, Identity, IdentityError, JoinToken, NodeKey, random};
 use super::integrity;
@@ -52,27 +52,31 @@ pub enum StateError {
         source: std::io::Error,
     },
     /// The directory holds a node already.
-    #[error("{0} already holds the state of a node; to make a new node here, stop its daemon and remove that directory")]
+    #[error(
+        "{0} already holds the state of a node; to make a new node here, stop its daemon and \
+         remove that directory"
+    )]
     Occupied(PathBuf),
     /// The directory holds no node.
     #[error("{0} holds no node; make one with 'pulsar init' (first node) or 'pulsar join TOKEN'")]
     Empty(PathBuf),
     /// The store is gone, and no other node has its contents.
     #[error(
-        "raft.redb, which held the cluster's configuration, is missing from {0} or was damaged, and no other node has a \
-         copy: restore that file from a backup, or run 'pulsar recover', which takes the copy from this node's disks"
+        "raft.redb, which held the cluster's configuration, is missing from {0} or was damaged, \
+         and no other node has a copy: restore that file from a backup, or run 'pulsar recover', \
+         which takes the copy from this node's disks"
     )]
     Forgotten(PathBuf),
     /// The store is older than the disks, and no other node could correct it.
     #[error(
-        "raft.redb in {0} is older than this node's disks, so a start would lose data: put the newest one back, or run \
-         'pulsar recover', which takes the configuration from the disks"
+        "raft.redb in {0} is older than this node's disks, so a start would lose data: put the \
+         newest one back, or run 'pulsar recover', which takes the configuration from the disks"
     )]
     Outdated(PathBuf),
     /// The store is gone, and this node knows no other one that could let it back in.
     #[error(
-        "raft.redb is missing from {0} or was damaged, and this node knows no other member; run 'pulsar node remove' for it on \
-         another node, then move {0} away and join again"
+        "raft.redb is missing from {0} or was damaged, and this node knows no other member; run \
+         'pulsar node remove' for it on another node, then move {0} away and join again"
     )]
     Alone(PathBuf),
     /// Another daemon uses the directory.
@@ -82,7 +86,10 @@ pub enum StateError {
     #[error("{0} is not the identity of a Pulsar node")]
     Foreign(PathBuf),
     /// The file has an unsupported version.
-    #[error("{path} has version {found}, but this program supports only version {VERSION}; use the program that wrote it")]
+    #[error(
+        "{path} has version {found}, but this program supports only version {VERSION}; use the \
+         program that wrote it"
+    )]
     Version {
         /// The path of the identity file.
         path: PathBuf,
@@ -104,7 +111,10 @@ pub enum StateError {
 }
 
 pub(super) fn io(path: &Path) -> impl FnOnce(std::io::Error) -> StateError + '_ {
-    move |source| StateError::Io { path: path.to_owned(), source }
+    move |source| StateError::Io {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// An open state directory. The lock is held until it is dropped.
@@ -133,7 +143,11 @@ pub(super) struct NewState {
 impl NewState {
     /// Creates the directory, and checks that no node is in it.
     pub(super) fn prepare(dir: &Path) -> Result<Self, StateError> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io(dir))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .map_err(io(dir))?;
         let lock = lock(dir)?;
         if dir.join("identity").exists() {
             return Err(StateError::Occupied(dir.to_owned()));
@@ -143,7 +157,10 @@ impl NewState {
             // An earlier attempt failed before it wrote the identity.
             std::fs::remove_file(&store).map_err(io(&store))?;
         }
-        Ok(NewState { dir: dir.to_owned(), _lock: lock })
+        Ok(NewState {
+            dir: dir.to_owned(),
+            _lock: lock,
+        })
     }
 
     /// Creates the empty store.
@@ -154,20 +171,39 @@ impl NewState {
     /// Writes the identity. From now on the directory holds a node.
     pub(super) fn finish(self, identity: &Identity) -> Result<(), StateError> {
         let path = self.dir.join("identity");
-        let body = postcard::to_allocvec(&(identity, &identity.members)).map_err(|e| io(&path)(std::io::Error::other(e)))?;
+        let body = postcard::to_allocvec(&(identity, &identity.members))
+            .map_err(|e| io(&path)(std::io::Error::other(e)))?;
         let bytes = seal(&body);
         let new = self.dir.join("identity.new");
-        let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&new).map_err(io(&new))?;
-        file.write_all(&bytes).and_then(|()| file.sync_all()).map_err(io(&new))?;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .truncate(true)
+            .write(true)
+            .mode(0o600)
+            .open(&new)
+            .map_err(io(&new))?;
+        file.write_all(&bytes)
+            .and_then(|()| file.sync_all())
+            .map_err(io(&new))?;
         std::fs::rename(&new, &path).map_err(io(&path))?;
-        File::open(&self.dir).and_then(|d| d.sync_all()).map_err(io(&self.dir))
+        File::open(&self.dir)
+            .and_then(|d| d.sync_all())
+            .map_err(io(&self.dir))
     }
 }
 
 fn lock(dir: &Path) -> Result<StateLock, StateError> {
     let path = dir.join("state.lock");
-    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path).map_err(io(&path))?;
-    Flock::lock(file, FlockArg::LockExclusiveNonblock).map(StateLock).map_err(|_| StateError::InUse(dir.to_owned()))
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600)
+        .open(&path)
+        .map_err(io(&path))?;
+    Flock::lock(file, FlockArg::LockExclusiveNonblock)
+        .map(StateLock)
+        .map_err(|_| StateError::InUse(dir.to_owned()))
 }
 
 /// Opens a node's state directory. An empty store replaces a lost or damaged one.
@@ -185,33 +221,72 @@ pub fn open(dir: &Path) -> Result<StateDir, StateError> {
     if file.exists()
         && let Some(why) = integrity::damage(&file).map_err(io(&file))?
     {
-        tracing::error!("{} is damaged ({why}): this node keeps it as {DAMAGED_STORE}, and continues without it", file.display());
+        tracing::error!(
+            "{} is damaged ({why}): this node keeps it as {DAMAGED_STORE}, and continues without \
+             it",
+            file.display()
+        );
         std::fs::rename(&file, dir.join(DAMAGED_STORE)).map_err(io(&file))?;
     }
-    let store = if file.exists() { RedbStore::open(&file)? } else { begin_memory(dir)? };
+    let store = if file.exists() {
+        RedbStore::open(&file)?
+    } else {
+        begin_memory(dir)?
+    };
     let peers = identity.members.clone();
-    Ok(StateDir { identity, store, peers, disks: OnDisks::default(), lock })
+    Ok(StateDir {
+        identity,
+        store,
+        peers,
+        disks: OnDisks::default(),
+        lock,
+    })
 }
 
-/// Creates an empty store, with which the node becomes a new voter. Keeps an existing store beside it, as `raft.redb.old`.
+/// Creates an empty store, with which the node becomes a new voter. Keeps an existing store beside
+/// it, as `raft.redb.old`.
 fn begin_memory(dir: &Path) -> Result<RedbStore, StateError> {
-    let (file, new, old) = (dir.join("raft.redb"), dir.join("raft.redb.new"), dir.join("raft.redb.old"));
+    let (file, new, old) = (
+        dir.join("raft.redb"),
+        dir.join("raft.redb.new"),
+        dir.join("raft.redb.old"),
+    );
     let missing = |e: &std::io::Error| e.kind() == std::io::ErrorKind::NotFound;
-    std::fs::remove_file(&new).or_else(|e| if missing(&e) { Ok(()) } else { Err(io(&new)(e)) })?;
+    std::fs::remove_file(&new).or_else(|e| {
+        if missing(&e) {
+            Ok(())
+        } else {
+            Err(io(&new)(e))
+        }
+    })?;
     let store = RedbStore::open(&new)?;
     let memory = u32::from_le_bytes(random()?).max(1);
-    // The other nodes know earlier incarnations of this node. The seconds since 1970 are greater than all of these.
+    // The other nodes know earlier incarnations of this node. The seconds since 1970 are greater
+    // than all of these.
     let incarnation = Incarnation(cluster::shell::clock::unix_seconds());
-    store.save_blocking(Batch { memory: Some(memory), incarnation: Some(incarnation), ..Batch::default() })?;
-    std::fs::rename(&file, &old).or_else(|e| if missing(&e) { Ok(()) } else { Err(io(&file)(e)) })?;
+    store.save_blocking(Batch {
+        memory: Some(memory),
+        incarnation: Some(incarnation),
+        ..Batch::default()
+    })?;
+    std::fs::rename(&file, &old).or_else(|e| {
+        if missing(&e) {
+            Ok(())
+        } else {
+            Err(io(&file)(e))
+        }
+    })?;
     std::fs::rename(&new, &file).map_err(io(&new))?;
-    File::open(dir).and_then(|d| d.sync_all()).map_err(io(dir))?;
+    File::open(dir)
+        .and_then(|d| d.sync_all())
+        .map_err(io(dir))?;
     Ok(store)
 }
 
 impl StateDir {
-    /// Checks whether the store is the newest one that this node had. A voter with an old store would break promises that the
-    /// store does not record. So the node begins with an empty store, as a new voter.
+    /// Checks whether the store is the newest one that this node had. A voter with an old store
+    /// would break promises that the store does not record. So the node begins with an empty store,
+    /// as a new voter.
     ///
     /// # Errors
     /// If no other node could let this one back in, or the store cannot be read or made.
@@ -229,7 +304,11 @@ impl StateDir {
             if !is_outdated(config, me, seen) && later.is_none() {
                 return Ok(self);
             }
-            tracing::warn!("{} holds an old state, of epoch {}; this node's disks know a later one", dir.display(), config.epoch);
+            tracing::warn!(
+                "{} holds an old state, of epoch {}; this node's disks know a later one",
+                dir.display(),
+                config.epoch
+            );
             self.store = begin_memory(dir)?;
         } else if saved.memory == 0 {
             // The node has just joined.
@@ -237,9 +316,16 @@ impl StateDir {
         } else if kept.is_some_and(|config| !others_vote(config, me)) {
             return Err(StateError::Forgotten(dir.to_owned()));
         }
-        tracing::warn!("this node has lost its copy of the cluster's state: it asks the other nodes to admit it as a new voter");
+        tracing::warn!(
+            "this node has lost its copy of the cluster's state: it asks the other nodes to admit \
+             it as a new voter"
+        );
         let mut member_list = MemberList::default();
-        known.as_ref().into_iter().chain(kept).for_each(|config| member_list.learn(&MemberList::from(config)));
+        known
+            .as_ref()
+            .into_iter()
+            .chain(kept)
+            .for_each(|config| member_list.learn(&MemberList::from(config)));
         if member_list.next > 0 {
             self.peers = member_list.nodes;
         } else if self.peers.is_empty() {
@@ -249,19 +335,27 @@ impl StateDir {
     }
 }
 
-/// Moves the state of a node that has left its cluster aside, so that this machine can become a node again. Returns its new
-/// path.
+/// Moves the state of a node that has left its cluster aside, so that this machine can become a
+/// node again. Returns its new path.
 pub fn put_aside(dir: &Path) -> Result<PathBuf, StateError> {
     let aside = dir.join("removed");
-    DirBuilder::new().recursive(true).mode(0o700).create(&aside).map_err(io(&aside))?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&aside)
+        .map_err(io(&aside))?;
     // The identity goes first, because without it the directory holds no node.
     for name in ["identity", "raft.redb", "disks.json", "mounts.json"] {
         match std::fs::rename(dir.join(name), aside.join(name)) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(io(&dir.join(name))(e)),
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                return Err(io(&dir.join(name))(e));
+            }
             _ => {}
         }
     }
-    File::open(dir).and_then(|d| d.sync_all()).map_err(io(dir))?;
+    File::open(dir)
+        .and_then(|d| d.sync_all())
+        .map_err(io(dir))?;
     Ok(aside)
 }
 
@@ -287,17 +381,29 @@ fn read_identity(path: &Path) -> Result<Identity, StateError> {
 
 /// Puts the header before an encoded identity.
 pub(crate) fn seal(body: &[u8]) -> Vec<u8> {
-    [&MAGIC[..], &VERSION.to_le_bytes(), blake3::hash(body).as_bytes(), body].concat()
+    [
+        &MAGIC[..],
+        &VERSION.to_le_bytes(),
+        blake3::hash(body).as_bytes(),
+        body,
+    ]
+    .concat()
 }
 
 pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, StateError> {
-    let Some((header, body)) = bytes.split_at_checked(HEADER_BYTES).filter(|(header, _)| header.starts_with(MAGIC)) else {
+    let Some((header, body)) = bytes
+        .split_at_checked(HEADER_BYTES)
+        .filter(|(header, _)| header.starts_with(MAGIC))
+    else {
         return Err(StateError::Foreign(path.to_owned()));
     };
     let (version, check) = header[MAGIC.len()..].split_at(2);
     let found = u16::from_le_bytes([version[0], version[1]]);
     if found != VERSION {
-        return Err(StateError::Version { path: path.to_owned(), found });
+        return Err(StateError::Version {
+            path: path.to_owned(),
+            found,
+        });
     }
     if blake3::hash(body).as_bytes() != check {
         return Err(StateError::Damaged(path.to_owned()));
@@ -305,21 +411,36 @@ pub(crate) fn decode_identity(bytes: &[u8], path: &Path) -> Result<Identity, Sta
     let damaged = |_| StateError::Damaged(path.to_owned());
     let (mut identity, members) = postcard::take_from_bytes::<Identity>(body).map_err(damaged)?;
     identity.members = if members.is_empty() {
-        let peer = |addr: &String| PeerAddr { addr: addr.clone(), incarnation: Incarnation(0), key: None };
-        identity.peers.iter().map(|(id, addr)| (*id, peer(addr))).collect()
+        let peer = |addr: &String| PeerAddr {
+            addr: addr.clone(),
+            incarnation: Incarnation(0),
+            key: None,
+        };
+        identity
+            .peers
+            .iter()
+            .map(|(id, addr)| (*id, peer(addr)))
+            .collect()
     } else {
         postcard::from_bytes(members).map_err(damaged)?
     };
     Ok(identity)
 }
 
-/// Creates a cluster with this machine as its first node: its keys, the first configuration, and a join token that is valid for
-/// [`TOKEN_LIFETIME`]. `addr` is the `host:port` at which other nodes reach this one. The timing applies to the whole
-/// cluster and never changes; joining nodes get it from the cluster. This call blocks.
+/// Creates a cluster with this machine as its first node: its keys, the first configuration, and a
+/// join token that is valid for [`TOKEN_LIFETIME`]. `addr` is the `host:port` at which other nodes
+/// reach this one. The timing applies to the whole cluster and never changes; joining nodes get it
+/// from the cluster. This call blocks.
 ///
 /// # Errors
 /// If the directory holds a node already or cannot be written, or a name is not valid.
-pub fn init(dir: &Path, name: &str, addr: &str, cluster_name: &str, timing: Timing) -> Result<JoinToken, StateError> {
+pub fn init(
+    dir: &Path,
+    name: &str,
+    addr: &str,
+    cluster_name: &str,
+    timing: Timing,
+) -> Result<JoinToken, StateError> {
     timing.check().map_err(StateError::Refused)?;
     let cluster: [u8; 16] = random()?;
     let key = NodeKey::create()?;
@@ -328,11 +449,26 @@ pub fn init(dir: &Path, name: &str, addr: &str, cluster_name: &str, timing: Timi
     let token = JoinToken::create(cluster, vec![Contact::new(me, addr, &key.hash())])?;
     let expires_unix = cluster::shell::clock::unix_seconds() + TOKEN_LIFETIME.as_secs();
     let commands = [
-        Command::Init { cluster, name: cluster_name.to_owned() },
-        Command::NodeJoin { name: name.to_owned(), addr: addr.to_owned() },
-        Command::NodeKey { node: me, key: key.hash() },
-        Command::SetVoter { node: me, voter: true },
-        Command::TokenAdd { hash: token.hash()?, expires_unix },
+        Command::Init {
+            cluster,
+            name: cluster_name.to_owned(),
+        },
+        Command::NodeJoin {
+            name: name.to_owned(),
+            addr: addr.to_owned(),
+        },
+        Command::NodeKey {
+            node: me,
+            key: key.hash(),
+        },
+        Command::SetVoter {
+            node: me,
+            voter: true,
+        },
+        Command::TokenAdd {
+            hash: token.hash()?,
+            expires_unix,
+        },
     ];
     for command in &commands {
         if let Applied::Refused(why) = config.apply(command) {
@@ -370,24 +506,54 @@ mod tests {
         let dir = dir.path().join("state");
         assert!(matches!(open(&dir), Err(StateError::Empty(_))));
         let token = init(&dir, "n1", "127.0.0.1:7440", "test", Timing::default()).unwrap();
-        assert!(matches!(init(&dir, "n1", "127.0.0.1:7440", "test", Timing::default()), Err(StateError::Occupied(_))));
+        assert!(matches!(
+            init(&dir, "n1", "127.0.0.1:7440", "test", Timing::default()),
+            Err(StateError::Occupied(_))
+        ));
         let state = open(&dir).unwrap();
         assert!(matches!(open(&dir), Err(StateError::InUse(_))));
-        assert_eq!((state.identity.node, state.identity.cluster), (NodeId(1), token.cluster));
+        assert_eq!(
+            (state.identity.node, state.identity.cluster),
+            (NodeId(1), token.cluster)
+        );
         assert_eq!(state.store.load().unwrap().snapshot.index, 1);
-        assert_eq!(std::fs::metadata(dir.join("identity")).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            std::fs::metadata(dir.join("identity"))
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777,
+            0o600
+        );
         drop(state);
         assert!(open(&dir).is_ok());
     }
 
-    /// Makes a store whose last commit holds a vote. Returns its contents, and its file after a crash and after a clean stop.
+    /// Makes a store whose last commit holds a vote. Returns its contents, and its file after a
+    /// crash and after a clean stop.
     fn store_with_a_vote(dir: &Path) -> (Saved, [Vec<u8>; 2]) {
         init(dir, "n1", "127.0.0.1:7440", "archive", Timing::default()).unwrap();
         let state = open(dir).unwrap();
-        state.store.save_blocking(Batch { hard: Some(Hard { term: 0x55, vote: 0x66, commit: 1 }), ..Batch::default() }).unwrap();
-        let (saved, crashed) = (state.store.load().unwrap(), std::fs::read(dir.join("raft.redb")).unwrap());
+        state
+            .store
+            .save_blocking(Batch {
+                hard: Some(Hard {
+                    term: 0x55,
+                    vote: 0x66,
+                    commit: 1,
+                }),
+                ..Batch::default()
+            })
+            .unwrap();
+        let (saved, crashed) = (
+            state.store.load().unwrap(),
+            std::fs::read(dir.join("raft.redb")).unwrap(),
+        );
         drop(state);
-        (saved, [crashed, std::fs::read(dir.join("raft.redb")).unwrap()])
+        (
+            saved,
+            [crashed, std::fs::read(dir.join("raft.redb")).unwrap()],
+        )
     }
 
     fn carrying(config: &Config) -> OnDisks {
@@ -400,8 +566,13 @@ mod tests {
     fn reopen(dir: &Path, bytes: &[u8]) -> Option<Saved> {
         std::fs::write(dir.join("raft.redb"), bytes).unwrap();
         let saved = open(dir).unwrap().store.load().unwrap();
-        let Ok(kept) = std::fs::read(dir.join(DAMAGED_STORE)) else { return Some(saved) };
-        assert!(kept == bytes && saved.memory != 0 && saved.hard == Hard::default(), "{saved:?}");
+        let Ok(kept) = std::fs::read(dir.join(DAMAGED_STORE)) else {
+            return Some(saved);
+        };
+        assert!(
+            kept == bytes && saved.memory != 0 && saved.hard == Hard::default(),
+            "{saved:?}"
+        );
         std::fs::remove_file(dir.join(DAMAGED_STORE)).unwrap();
         None
     }
@@ -414,25 +585,46 @@ mod tests {
             assert_eq!(reopen(dir.path(), &good).as_ref(), Some(&saved));
             for part in [&b"archive"[..], &[0x55, 0x66, 1], b"redb"] {
                 let mut bad = good.clone();
-                good.windows(part.len()).enumerate().filter(|(_, bytes)| *bytes == part).for_each(|(at, _)| bad[at] ^= 1);
+                good.windows(part.len())
+                    .enumerate()
+                    .filter(|(_, bytes)| *bytes == part)
+                    .for_each(|(at, _)| bad[at] ^= 1);
                 assert_eq!(reopen(dir.path(), &bad), None, "{part:?}");
             }
             for length in [0, 100, good.len() / 2] {
-                assert_eq!(reopen(dir.path(), &good[..length]), None, "cut to {length} bytes");
+                assert_eq!(
+                    reopen(dir.path(), &good[..length]),
+                    None,
+                    "cut to {length} bytes"
+                );
             }
         }
-        let lost = open(dir.path()).unwrap().check_memory(dir.path(), carrying(&newest(&saved).unwrap()));
-        assert!(matches!(lost, Err(StateError::Forgotten(_))), "no other node can let the only voter back in");
+        let lost = open(dir.path())
+            .unwrap()
+            .check_memory(dir.path(), carrying(&newest(&saved).unwrap()));
+        assert!(
+            matches!(lost, Err(StateError::Forgotten(_))),
+            "no other node can let the only voter back in"
+        );
     }
 
     #[test]
     fn an_old_store_yields_to_the_disks() {
         let dir = tempfile::tempdir().unwrap();
         let own = newest(&store_with_a_vote(dir.path()).0).unwrap();
-        let later = Config { epoch: own.epoch.next(), ..own.clone() };
-        let start = |kept: &Config| open(dir.path()).unwrap().check_memory(dir.path(), carrying(kept)).map(drop);
+        let later = Config {
+            epoch: own.epoch.next(),
+            ..own.clone()
+        };
+        let start = |kept: &Config| {
+            open(dir.path())
+                .unwrap()
+                .check_memory(dir.path(), carrying(kept))
+                .map(drop)
+        };
         assert!(start(&own).is_ok() && matches!(start(&later), Err(StateError::Outdated(_))));
-        let survivor = crate::shell::survivor::Survivor::find(dir.path(), Some(later.clone())).unwrap();
+        let survivor =
+            crate::shell::survivor::Survivor::find(dir.path(), Some(later.clone())).unwrap();
         assert!(survivor.has_forgotten && survivor.config == later);
         survivor.go_on_alone().unwrap();
         assert!(start(&later).is_ok());
@@ -444,11 +636,20 @@ mod tests {
         let (saved, files) = store_with_a_vote(dir.path());
         let mut rng = cluster::prng::Prng::new(1);
         for good in files {
-            let used: Vec<usize> = (0..good.len()).filter(|at| good[*at] != 0 && good[*at] != 0xff).collect();
+            let used: Vec<usize> = (0..good.len())
+                .filter(|at| good[*at] != 0 && good[*at] != 0xff)
+                .collect();
             for _ in 0..25 {
-                let (mut bad, at, bit) = (good.clone(), used[rng.below(used.len() as u64) as usize], rng.below(8));
+                let (mut bad, at, bit) = (
+                    good.clone(),
+                    used[rng.below(used.len() as u64) as usize],
+                    rng.below(8),
+                );
                 bad[at] ^= 1 << bit;
-                assert!(reopen(dir.path(), &bad).is_none_or(|found| found == saved), "bit {bit} of byte {at}");
+                assert!(
+                    reopen(dir.path(), &bad).is_none_or(|found| found == saved),
+                    "bit {bit} of byte {at}"
+                );
             }
         }
     }
@@ -457,19 +658,38 @@ mod tests {
     fn foreign_state_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("identity");
-        init(dir.path(), "n1", "127.0.0.1:7440", "test", Timing::default()).unwrap();
+        init(
+            dir.path(),
+            "n1",
+            "127.0.0.1:7440",
+            "test",
+            Timing::default(),
+        )
+        .unwrap();
         let good = std::fs::read(&path).unwrap();
         std::fs::write(&path, b"hello").unwrap();
         assert!(matches!(open(dir.path()), Err(StateError::Foreign(_))));
         let mut other = good.clone();
         other[8] = 9;
         std::fs::write(&path, &other).unwrap();
-        assert!(matches!(open(dir.path()), Err(StateError::Version { found: 9, .. })));
+        assert!(matches!(
+            open(dir.path()),
+            Err(StateError::Version { found: 9, .. })
+        ));
         let mut damaged = good.clone();
         damaged[60] ^= 1;
         std::fs::write(&path, &damaged).unwrap();
         assert!(matches!(open(dir.path()), Err(StateError::Damaged(_))));
-        assert!(init(&dir.path().join("x"), "bad name", "127.0.0.1:1", "test", Timing::default()).is_err());
+        assert!(
+            init(
+                &dir.path().join("x"),
+                "bad name",
+                "127.0.0.1:1",
+                "test",
+                Timing::default()
+            )
+            .is_err()
+        );
         assert!(!dir.path().join("x").exists(), "a refusal leaves nothing");
     }
 }

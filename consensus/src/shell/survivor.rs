@@ -52,21 +52,31 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Examines a node whose daemon is stopped. If its Raft state is lost or older, `kept` replaces it: the configuration that
-    /// its disks carry.
+    /// Examines a node whose daemon is stopped. If its Raft state is lost or older, `kept` replaces
+    /// it: the configuration that its disks carry.
     ///
     /// # Errors
     /// If its state cannot be read, or it has never been a member.
     pub fn find(dir: &Path, kept: Option<Config>) -> Result<Survivor, StateError> {
         let state = open(dir)?;
         let mut saved = state.store.load()?;
-        let is_old = newest(&saved).is_ok_and(|own| kept.as_ref().is_some_and(|kept| kept.rank() > own.rank()));
+        let is_old = newest(&saved)
+            .is_ok_and(|own| kept.as_ref().is_some_and(|kept| kept.rank() > own.rank()));
         let lost = is_old || saved.snapshot.index == 0 && saved.memory > 0;
-        if let Some(with_config) = kept.filter(|_| lost).and_then(|config| with_config(&saved, config)) {
+        if let Some(with_config) = kept
+            .filter(|_| lost)
+            .and_then(|config| with_config(&saved, config))
+        {
             saved = with_config;
         }
         let config = newest(&saved).map_err(|e| StateError::Refused(e.to_string()))?;
-        Ok(Survivor { dir: dir.to_owned(), state, saved, config, has_forgotten: lost })
+        Ok(Survivor {
+            dir: dir.to_owned(),
+            state,
+            saved,
+            config,
+            has_forgotten: lost,
+        })
     }
 
     /// The id of the surviving node.
@@ -74,22 +84,46 @@ impl Survivor {
         self.state.identity.node
     }
 
-    /// Asks running nodes what they know of the configuration. Programs before version 1.0 do not answer.
-    pub fn inquire<'a>(&'a self, listen: SocketAddr, nodes: &'a [NodeId]) -> BoxFuture<'a, std::io::Result<Reports>> {
+    /// Asks running nodes what they know of the configuration. Programs before version 1.0 do not
+    /// answer.
+    pub fn inquire<'a>(
+        &'a self,
+        listen: SocketAddr,
+        nodes: &'a [NodeId],
+    ) -> BoxFuture<'a, std::io::Result<Reports>> {
         Box::pin(async move {
-            // A higher incarnation would be that of the next daemon, and the others would see it end.
-            let (me, incarnation, identity) = (self.node(), self.saved.incarnation, &self.state.identity);
-            let options = QuicOptions { me, incarnation, listen, identity: identity.tls(), join: None, timing: identity.timing };
-            let (transport, heard) = (QuicTransport::start(options).await?, Arc::new(Heard::default()));
+            // A higher incarnation would be that of the next daemon, and the others would see it
+            // end.
+            let (me, incarnation, identity) =
+                (self.node(), self.saved.incarnation, &self.state.identity);
+            let options = QuicOptions {
+                me,
+                incarnation,
+                listen,
+                identity: identity.tls(),
+                join: None,
+                timing: identity.timing,
+            };
+            let (transport, heard) = (
+                QuicTransport::start(options).await?,
+                Arc::new(Heard::default()),
+            );
             transport.register(Channel::Raft, heard.clone());
             transport.configure(incarnation, &MemberList::from(&self.config));
-            let inquiry = Message::new(postcard::to_allocvec(&RaftWire::Inquiry).map_err(std::io::Error::other)?);
+            let inquiry = Message::new(
+                postcard::to_allocvec(&RaftWire::Inquiry).map_err(std::io::Error::other)?,
+            );
             for _ in 0..INQUIRIES {
-                let silent: Vec<&NodeId> = nodes.iter().filter(|node| !heard.0.lock().contains_key(node)).collect();
+                let silent: Vec<&NodeId> = nodes
+                    .iter()
+                    .filter(|node| !heard.0.lock().contains_key(node))
+                    .collect();
                 if silent.is_empty() {
                     break;
                 }
-                silent.into_iter().for_each(|node| transport.send(*node, Channel::Raft, inquiry.clone()));
+                silent
+                    .into_iter()
+                    .for_each(|node| transport.send(*node, Channel::Raft, inquiry.clone()));
                 tokio::time::sleep(INQUIRY_PAUSE).await;
             }
             transport.shutdown().await;
@@ -102,11 +136,17 @@ impl Survivor {
     /// # Errors
     /// If something cannot be written; then nothing has changed.
     pub fn go_on_alone(self) -> Result<PathBuf, StateError> {
-        let batch = refound(&self.saved, self.node()).map_err(|e| StateError::Refused(e.to_string()))?;
-        let (store, kept) = (self.dir.join("raft.redb"), self.dir.join("raft.redb.before-recover"));
+        let batch =
+            refound(&self.saved, self.node()).map_err(|e| StateError::Refused(e.to_string()))?;
+        let (store, kept) = (
+            self.dir.join("raft.redb"),
+            self.dir.join("raft.redb.before-recover"),
+        );
         // A part of the copy would only take the space that is lacking.
         let copied = std::fs::copy(&store, &kept).and_then(|_| File::open(&kept)?.sync_all());
-        copied.inspect_err(|_| drop(std::fs::remove_file(&kept))).map_err(io(&kept))?;
+        copied
+            .inspect_err(|_| drop(std::fs::remove_file(&kept)))
+            .map_err(io(&kept))?;
         self.state.store.save_blocking(batch)?;
         Ok(kept)
     }

@@ -10,7 +10,12 @@ use rustls_pki_types::PrivateKeyDer;
 pub fn identity(cluster: [u8; 16], node: NodeId) -> Result<TlsIdentity, IdentityError> {
     let key = NodeKey::create()?;
     let certificate = key.certify(node, &cluster)?;
-    Ok(TlsIdentity { cluster, authority: None, certificate, key: PrivateKeyDer::Pkcs8(key.private().into()) })
+    Ok(TlsIdentity {
+        cluster,
+        authority: None,
+        certificate,
+        key: PrivateKeyDer::Pkcs8(key.private().into()),
+    })
 }
 
 /// The authority of a cluster from an earlier release, which signed the nodes' certificates.
@@ -27,7 +32,11 @@ impl Authority {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key)?;
-        Ok(Authority { cluster, certificate, issuer: Issuer::new(params, key) })
+        Ok(Authority {
+            cluster,
+            certificate,
+            issuer: Issuer::new(params, key),
+        })
     }
 
     /// Creates a node's identity, signed by this authority.

@@ -14,7 +14,8 @@ use cluster::config::{Applied, Command};
 use cluster::node::{Cluster, Layer, Obstacle, ProposeError, View};
 use cluster::testing::{Rng, SimClock, SimNet};
 use cluster::{
-    Channel, Config, Epoch, Incarnation, Message, MirrorId, NodeId, Peer, PeerAddr, Receiver, Transport, VecMap, VecSet, watch,
+    Channel, Config, Epoch, Incarnation, Message, MirrorId, NodeId, Peer, PeerAddr, Receiver,
+    Transport, VecMap, VecSet, watch,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +39,11 @@ impl Store for SlowStore {
         Box::pin(async move {
             let wait = {
                 let mut rng = self.rng.lock();
-                if rng.percent(5) { rng.below(1500) } else { rng.below(20) }
+                if rng.percent(5) {
+                    rng.below(1500)
+                } else {
+                    rng.below(20)
+                }
             };
             tokio::time::sleep(Duration::from_millis(wait)).await;
             self.inner.save(batch).await
@@ -77,16 +82,26 @@ struct World {
     clocks: BTreeMap<u32, SimClock>,
     lives: BTreeMap<u32, u64>,
     reports: Reports,
-    /// Whether the test stands in for the layers: it then reports each layer as recovered when it is due.
+    /// Whether the test stands in for the layers: it then reports each layer as recovered when it
+    /// is due.
     layers: bool,
 }
 
 impl World {
     async fn new(seed: u64) -> World {
         let mut config = Config::default();
-        config.apply(&Command::Init { cluster: [3; 16], name: "test".into() });
-        config.apply(&Command::NodeJoin { name: "n1".into(), addr: "sim:1".into() });
-        config.apply(&Command::SetVoter { node: NodeId(1), voter: true });
+        config.apply(&Command::Init {
+            cluster: [3; 16],
+            name: "test".into(),
+        });
+        config.apply(&Command::NodeJoin {
+            name: "n1".into(),
+            addr: "sim:1".into(),
+        });
+        config.apply(&Command::SetVoter {
+            node: NodeId(1),
+            voter: true,
+        });
         let store = Arc::new(MemoryStore::new());
         store.save(bootstrap(config, NodeId(1))).await.unwrap();
         let mut world = World {
@@ -102,7 +117,9 @@ impl World {
             layers: true,
         };
         world.start(1);
-        world.until("n1 is up", |w| w.view(1).is_some_and(|v| v.member)).await;
+        world
+            .until("n1 is up", |w| w.view(1).is_some_and(|v| v.member))
+            .await;
         world
     }
 
@@ -110,8 +127,14 @@ impl World {
     async fn of(seed: u64, n: u32) -> World {
         let mut world = World::new(seed).await;
         for id in 2..=n {
-            let join = Command::NodeJoin { name: format!("n{id}"), addr: format!("sim:{id}") };
-            assert_eq!(world.nodes[&1].propose(join).await, Ok(Applied::Node(NodeId(id))));
+            let join = Command::NodeJoin {
+                name: format!("n{id}"),
+                addr: format!("sim:{id}"),
+            };
+            assert_eq!(
+                world.nodes[&1].propose(join).await,
+                Ok(Applied::Node(NodeId(id)))
+            );
             world.stores.insert(id, Arc::new(MemoryStore::new()));
             world.start(id);
         }
@@ -125,7 +148,14 @@ impl World {
         }) as usize;
         world
             .until("the voters are chosen", move |w| {
-                w.view(1).unwrap().config.nodes.values().filter(|n| n.voter).count() == voters
+                w.view(1)
+                    .unwrap()
+                    .config
+                    .nodes
+                    .values()
+                    .filter(|n| n.voter)
+                    .count()
+                    == voters
             })
             .await;
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -135,18 +165,36 @@ impl World {
     fn start(&mut self, id: u32) {
         let life = self.lives.entry(id).or_default();
         *life += 1;
-        let clock =
-            self.clocks.entry(id).or_insert_with(|| SimClock::new(Duration::from_secs(1000 * u64::from(id)), i64::from(id) * 20));
+        let clock = self.clocks.entry(id).or_insert_with(|| {
+            SimClock::new(
+                Duration::from_secs(1000 * u64::from(id)),
+                i64::from(id) * 20,
+            )
+        });
         let node = start(Options {
             me: NodeId(id),
             addr: None,
             disks: self.disks.get(&id).cloned().unwrap_or_default(),
-            peers: self.stores.keys().map(|id| (NodeId(*id), peer(*id))).collect(),
+            peers: self
+                .stores
+                .keys()
+                .map(|id| (NodeId(*id), peer(*id)))
+                .collect(),
             store: if self.slow {
-                Arc::new(SlowStore { inner: Arc::clone(&self.stores[&id]), rng: Mutex::new(Rng::new(u64::from(id))) })
+                Arc::new(SlowStore {
+                    inner: Arc::clone(&self.stores[&id]),
+                    rng: Mutex::new(Rng::new(u64::from(id))),
+                })
             } else {
-                let full = self.full.entry(id).or_insert_with(|| watch::Sender::new(false)).subscribe();
-                Arc::new(FullStore { inner: Arc::clone(&self.stores[&id]), full })
+                let full = self
+                    .full
+                    .entry(id)
+                    .or_insert_with(|| watch::Sender::new(false))
+                    .subscribe();
+                Arc::new(FullStore {
+                    inner: Arc::clone(&self.stores[&id]),
+                    full,
+                })
             },
             transport: self.net.endpoint(NodeId(id), Incarnation(*life)),
             clock: Arc::new(clock.clone()),
@@ -185,7 +233,8 @@ impl World {
         self.nodes.insert(id, node);
     }
 
-    /// Kills a node's process. If `noticed`, its machine still runs, so the other nodes notice soon.
+    /// Kills a node's process. If `noticed`, its machine still runs, so the other nodes notice
+    /// soon.
     fn kill(&mut self, id: u32, noticed: bool) {
         let node = self.nodes.remove(&id).unwrap();
         node.shutdown();
@@ -197,37 +246,59 @@ impl World {
         }
     }
 
-    /// Replaces the store of a node that is down with an empty one, as if its state directory were lost or too old.
+    /// Replaces the store of a node that is down with an empty one, as if its state directory were
+    /// lost or too old.
     async fn forget(&mut self, id: u32) {
         let store = Arc::new(MemoryStore::new());
         let life = self.lives.entry(id).or_default();
         *life += 1000;
-        let memory = Batch { memory: Some(*life as u32), incarnation: Some(Incarnation(*life)), ..Batch::default() };
+        let memory = Batch {
+            memory: Some(*life as u32),
+            incarnation: Some(Incarnation(*life)),
+            ..Batch::default()
+        };
         store.save(memory).await.unwrap();
         self.stores.insert(id, store);
     }
 
-    /// Kills all nodes. Those in `with_disks` lose their stores, and have the last configuration on one disk each.
+    /// Kills all nodes. Those in `with_disks` lose their stores, and have the last configuration on
+    /// one disk each.
     async fn keep_only_disks(&mut self, with_disks: &[u32]) -> Arc<Config> {
         for id in with_disks {
-            let disk = Command::DiskAdd { node: NodeId(*id), uuid: [*id as u8; 16], blocks: 1 << 20 };
+            let disk = Command::DiskAdd {
+                node: NodeId(*id),
+                uuid: [*id as u8; 16],
+                blocks: 1 << 20,
+            };
             self.nodes[&1].propose(disk).await.unwrap();
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         let config = self.view(1).unwrap().config.clone();
-        Vec::from_iter(self.nodes.keys().copied()).into_iter().for_each(|id| self.kill(id, true));
+        Vec::from_iter(self.nodes.keys().copied())
+            .into_iter()
+            .for_each(|id| self.kill(id, true));
         for id in with_disks {
             self.forget(*id).await;
             self.disks.insert(*id, OnDisks::default());
-            self.disks.get_mut(id).unwrap().add([*id as u8; 16], config.epoch, MirrorId(0), Some(Config::clone(&config)));
+            self.disks.get_mut(id).unwrap().add(
+                [*id as u8; 16],
+                config.epoch,
+                MirrorId(0),
+                Some(Config::clone(&config)),
+            );
         }
         config
     }
 
-    /// Lets the running nodes try for a while. None may enter. Returns the obstacle that a node reports.
+    /// Lets the running nodes try for a while. None may enter. Returns the obstacle that a node
+    /// reports.
     async fn waits(&self, id: u32) -> Obstacle {
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert!(self.view(id).unwrap().config.nodes.is_empty(), "{}", self.dump());
+        assert!(
+            self.view(id).unwrap().config.nodes.is_empty(),
+            "{}",
+            self.dump()
+        );
         self.nodes[&id].findings().lost_state.unwrap().obstacle
     }
 
@@ -248,27 +319,37 @@ impl World {
 
     fn leader(&self) -> Option<u32> {
         let leaders: Vec<_> = self.nodes.values().filter_map(|n| n.leader()).collect();
-        leaders.iter().find(|l| leaders.iter().filter(|m| m == l).count() * 2 > self.nodes.len()).map(|l| l.0)
+        leaders
+            .iter()
+            .find(|l| leaders.iter().filter(|m| m == l).count() * 2 > self.nodes.len())
+            .map(|l| l.0)
     }
 
     async fn until(&self, what: &str, done: impl Fn(&World) -> bool) -> Duration {
         let start = tokio::time::Instant::now();
         while !done(self) {
             self.check();
-            assert!(start.elapsed() < Duration::from_secs(30), "not within 30 s: {what}\n{}", self.dump());
+            assert!(
+                start.elapsed() < Duration::from_secs(30),
+                "not within 30 s: {what}\n{}",
+                self.dump()
+            );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         start.elapsed()
     }
 
-    /// Waits until all running nodes see the same fully recovered epoch with `up` nodes, and hold leases.
+    /// Waits until all running nodes see the same fully recovered epoch with `up` nodes, and hold
+    /// leases.
     async fn settled(&self, up: usize) -> Duration {
         self.until(&format!("{up} nodes settled"), |w| {
             let views: Vec<_> = w.nodes.keys().filter_map(|id| w.view(*id)).collect();
-            views
-                .iter()
-                .all(|v| v.member && v.config.up().len() == up && v.epoch() == views[0].epoch() && v.recovered == Layer::Fs)
-                && w.nodes.values().all(|n| n.lease_valid())
+            views.iter().all(|v| {
+                v.member
+                    && v.config.up().len() == up
+                    && v.epoch() == views[0].epoch()
+                    && v.recovered == Layer::Fs
+            }) && w.nodes.values().all(|n| n.lease_valid())
         })
         .await
     }
@@ -279,23 +360,59 @@ impl World {
         for (id, node) in self.nodes.iter().filter(|(_, n)| n.lease_valid()) {
             let life = node.incarnation();
             for view in &views {
-                let Some(info) = view.config.nodes.get(&NodeId(*id)) else { continue };
+                let Some(info) = view.config.nodes.get(&NodeId(*id)) else {
+                    continue;
+                };
                 let dead = info.incarnation > life || (info.incarnation == life && !info.up);
-                assert!(!dead, "n{id} ({life}) holds a lease, but {} knows that it is dead\n{}", view.me, self.dump());
+                assert!(
+                    !dead,
+                    "n{id} ({life}) holds a lease, but {} knows that it is dead\n{}",
+                    view.me,
+                    self.dump()
+                );
             }
         }
         let reports = self.reports.lock();
         for a in &views {
             for b in views.iter().filter(|b| b.epoch() == a.epoch()) {
-                let of = |v: &View| v.config.nodes.iter().map(|(id, n)| (*id, n.up, n.incarnation)).collect::<Vec<_>>();
-                assert!(a.epoch() == Epoch(0) || of(a) == of(b), "two sides of {}\n{}", a.epoch(), self.dump());
+                let of = |v: &View| {
+                    v.config
+                        .nodes
+                        .iter()
+                        .map(|(id, n)| (*id, n.up, n.incarnation))
+                        .collect::<Vec<_>>()
+                };
+                assert!(
+                    a.epoch() == Epoch(0) || of(a) == of(b),
+                    "two sides of {}\n{}",
+                    a.epoch(),
+                    self.dump()
+                );
             }
-            for (id, info) in a.config.nodes.iter().filter(|(_, n)| n.up && a.recovered > Layer::None) {
-                let running = self.view(id.0).filter(|v| v.member && v.config.nodes[id].incarnation == info.incarnation);
-                assert!(running.is_none_or(|v| v.epoch() >= a.epoch()), "{id} has not adopted {}\n{}", a.epoch(), self.dump());
-                let reported =
-                    a.recovered == Layer::Cluster || reports.contains(&(*id, info.incarnation, a.epoch(), a.recovered));
-                assert!(reported, "{id} has not recovered {:?} of {}\n{}", a.recovered, a.epoch(), self.dump());
+            for (id, info) in a
+                .config
+                .nodes
+                .iter()
+                .filter(|(_, n)| n.up && a.recovered > Layer::None)
+            {
+                let running = self
+                    .view(id.0)
+                    .filter(|v| v.member && v.config.nodes[id].incarnation == info.incarnation);
+                assert!(
+                    running.is_none_or(|v| v.epoch() >= a.epoch()),
+                    "{id} has not adopted {}\n{}",
+                    a.epoch(),
+                    self.dump()
+                );
+                let reported = a.recovered == Layer::Cluster
+                    || reports.contains(&(*id, info.incarnation, a.epoch(), a.recovered));
+                assert!(
+                    reported,
+                    "{id} has not recovered {:?} of {}\n{}",
+                    a.recovered,
+                    a.epoch(),
+                    self.dump()
+                );
             }
         }
     }
@@ -304,8 +421,12 @@ impl World {
         let mut text = String::new();
         for (id, node) in &self.nodes {
             let view = self.view(*id).unwrap();
-            let up: Vec<_> =
-                view.config.nodes.iter().map(|(id, n)| format!("{id} up={} {} voter={}", n.up, n.incarnation, n.voter)).collect();
+            let up: Vec<_> = view
+                .config
+                .nodes
+                .iter()
+                .map(|(id, n)| format!("{id} up={} {} voter={}", n.up, n.incarnation, n.voter))
+                .collect();
             text += &format!(
                 "n{id}: {} member={} recovered={:?} leader={:?} lease={} [{}]\n",
                 view.epoch(),
@@ -321,47 +442,94 @@ impl World {
 }
 
 fn peer(id: u32) -> PeerAddr {
-    PeerAddr { addr: format!("sim:{id}"), incarnation: Incarnation(0), key: None }
+    PeerAddr {
+        addr: format!("sim:{id}"),
+        incarnation: Incarnation(0),
+        key: None,
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_node_forms_a_cluster() {
     let world = World::of(1, 1).await;
     let view = world.view(1).unwrap();
-    assert_eq!((view.epoch(), view.recovered, view.member), (Epoch(1), Layer::Fs, true));
+    assert_eq!(
+        (view.epoch(), view.recovered, view.member),
+        (Epoch(1), Layer::Fs, true)
+    );
     assert_eq!(view.config.nodes[&NodeId(1)].recovered, Epoch(1));
-    let refused = world.nodes[&1].propose(Command::NodeJoin { name: "n1".into(), addr: "x:1".into() }).await;
-    assert!(matches!(refused, Err(ProposeError::Refused(_))), "{refused:?}");
+    let refused = world.nodes[&1]
+        .propose(Command::NodeJoin {
+            name: "n1".into(),
+            addr: "x:1".into(),
+        })
+        .await;
+    assert!(
+        matches!(refused, Err(ProposeError::Refused(_))),
+        "{refused:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn any_of_three_nodes_can_propose() {
     let world = World::of(2, 3).await;
     for id in 1..=3u32 {
-        let added = world.nodes[&id].propose(Command::DiskAdd { node: NodeId(id), uuid: [id as u8; 16], blocks: 1 << 20 }).await;
+        let added = world.nodes[&id]
+            .propose(Command::DiskAdd {
+                node: NodeId(id),
+                uuid: [id as u8; 16],
+                blocks: 1 << 20,
+            })
+            .await;
         assert!(matches!(added, Ok(Applied::Disk(_))), "{added:?}");
-        let seen = world.view(id).unwrap().config.disks.values().any(|d| d.node == NodeId(id));
+        let seen = world
+            .view(id)
+            .unwrap()
+            .config
+            .disks
+            .values()
+            .any(|d| d.node == NodeId(id));
         assert!(seen, "applied here when it resolves");
     }
-    let down = world.nodes[&2].propose(Command::NodesDown { nodes: vec![(NodeId(1), Incarnation(9))] }).await;
-    assert!(matches!(down, Err(ProposeError::Refused(_))), "only the leader's membership declares");
+    let down = world.nodes[&2]
+        .propose(Command::NodesDown {
+            nodes: vec![(NodeId(1), Incarnation(9))],
+        })
+        .await;
+    assert!(
+        matches!(down, Err(ProposeError::Refused(_))),
+        "only the leader's membership declares"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn five_nodes_have_five_voters() {
     let world = World::of(3, 5).await;
-    assert!(world.view(4).unwrap().config.nodes.values().all(|n| n.voter));
+    assert!(
+        world
+            .view(4)
+            .unwrap()
+            .config
+            .nodes
+            .values()
+            .all(|n| n.voter)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_missing_voter_is_replaced() {
     let mut world = World::of(17, 4).await;
-    let spare = (1..=4).find(|n| !world.view(1).unwrap().config.nodes[&NodeId(*n)].voter).unwrap();
+    let spare = (1..=4)
+        .find(|n| !world.view(1).unwrap().config.nodes[&NodeId(*n)].voter)
+        .unwrap();
     let leader = world.leader().unwrap();
     let lost = (1..=4).find(|n| *n != spare && *n != leader).unwrap();
     world.kill(lost, true);
     tokio::time::sleep(Duration::from_secs(40)).await;
-    assert!(world.view(leader).unwrap().config.nodes[&NodeId(lost)].voter, "the voter is not replaced early");
+    assert!(
+        world.view(leader).unwrap().config.nodes[&NodeId(lost)].voter,
+        "the voter is not replaced early"
+    );
     tokio::time::sleep(Duration::from_secs(40)).await;
     let nodes = &world.view(leader).unwrap().config.nodes;
     assert!(nodes[&NodeId(spare)].voter && !nodes[&NodeId(lost)].voter);
@@ -417,7 +585,8 @@ async fn a_silent_leader_is_replaced() {
     assert!(took < Duration::from_millis(6000), "{took:?}");
 }
 
-/// One node's disk is full while another node restarts. Those two must continue, and the full one returns when it has space.
+/// One node's disk is full while another node restarts. Those two must continue, and the full one
+/// returns when it has space.
 async fn one_is_full(seed: u64, leader_is_full: bool) {
     let mut world = World::of(seed, 3).await;
     let leader = world.leader().unwrap();
@@ -427,8 +596,15 @@ async fn one_is_full(seed: u64, leader_is_full: bool) {
     world.full[&full].send_replace(true);
     world.kill(third, true);
     world.start(third);
-    let serve = |w: &World, id: u32| w.view(id).is_some_and(|v| v.member && v.recovered == Layer::Fs && v.config.up().len() == 2);
-    let took = world.until("the others serve", |w| (1..=3).filter(|n| *n != full).all(|n| serve(w, n))).await;
+    let serve = |w: &World, id: u32| {
+        w.view(id)
+            .is_some_and(|v| v.member && v.recovered == Layer::Fs && v.config.up().len() == 2)
+    };
+    let took = world
+        .until("the others serve", |w| {
+            (1..=3).filter(|n| *n != full).all(|n| serve(w, n))
+        })
+        .await;
     assert!(took < Duration::from_secs(25), "{took:?}");
     world.full[&full].send_replace(false);
     world.settled(3).await;
@@ -465,17 +641,30 @@ async fn a_quick_restart_costs_one_epoch() {
     node.shutdown();
     world.net.kill(NodeId(victim));
     world.start(victim);
-    world.until("the new incarnation is up", |w| w.view(leader).unwrap().epoch() > before.epoch()).await;
+    world
+        .until("the new incarnation is up", |w| {
+            w.view(leader).unwrap().epoch() > before.epoch()
+        })
+        .await;
     world.settled(3).await;
     let after = world.view(leader).unwrap();
     assert_eq!(after.epoch(), before.epoch().next());
-    assert!(after.config.nodes[&NodeId(victim)].incarnation > before.config.nodes[&NodeId(victim)].incarnation);
+    assert!(
+        after.config.nodes[&NodeId(victim)].incarnation
+            > before.config.nodes[&NodeId(victim)].incarnation
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_configuration_survives_a_full_restart() {
     let mut world = World::of(10, 3).await;
-    let added = world.nodes[&2].propose(Command::DiskAdd { node: NodeId(2), uuid: [2; 16], blocks: 1 << 20 }).await;
+    let added = world.nodes[&2]
+        .propose(Command::DiskAdd {
+            node: NodeId(2),
+            uuid: [2; 16],
+            blocks: 1 << 20,
+        })
+        .await;
     assert!(added.is_ok());
     let epoch = world.view(1).unwrap().epoch();
     for id in 1..=3 {
@@ -484,13 +673,16 @@ async fn the_configuration_survives_a_full_restart() {
         world.net.kill(NodeId(id));
     }
     (1..=3).for_each(|id| world.start(id));
-    world.until("a new epoch", |w| w.view(1).unwrap().epoch() > epoch).await;
+    world
+        .until("a new epoch", |w| w.view(1).unwrap().epoch() > epoch)
+        .await;
     world.settled(3).await;
     assert_eq!(world.view(3).unwrap().config.disks.len(), 1);
 }
 
 impl World {
-    /// Creates a cluster whose leader has led for a while. Returns it with its nodes, the leader first.
+    /// Creates a cluster whose leader has led for a while. Returns it with its nodes, the leader
+    /// first.
     async fn with_roles<const N: usize>(seed: u64) -> (World, [u32; N]) {
         let world = World::of(seed, N as u32).await;
         world.pass(Duration::from_secs(3)).await;
@@ -501,33 +693,65 @@ impl World {
 
     async fn pass(&self, time: Duration) {
         let end = tokio::time::Instant::now() + time;
-        self.until("time passes", |_| tokio::time::Instant::now() >= end).await;
+        self.until("time passes", |_| tokio::time::Instant::now() >= end)
+            .await;
     }
 
-    /// Gives a node the only copy of some data. The others get empty disks, so that they may keep the leadership.
+    /// Gives a node the only copy of some data. The others get empty disks, so that they may keep
+    /// the leadership.
     async fn store_only_on(&self, node: u32) {
-        let disk = Command::DiskAdd { node: NodeId(node), uuid: [1; 16], blocks: 1 << 20 };
-        for command in [disk, Command::FsCreate { name: "fs".into(), uuid: [1; 16], copies: 1, blocks: None }] {
+        let disk = Command::DiskAdd {
+            node: NodeId(node),
+            uuid: [1; 16],
+            blocks: 1 << 20,
+        };
+        for command in [
+            disk,
+            Command::FsCreate {
+                name: "fs".into(),
+                uuid: [1; 16],
+                copies: 1,
+                blocks: None,
+            },
+        ] {
             self.nodes[&node].propose(command).await.unwrap();
         }
         for other in self.nodes.keys().filter(|other| **other != node) {
-            let disk = Command::DiskAdd { node: NodeId(*other), uuid: [1 + *other as u8; 16], blocks: 1 << 20 };
+            let disk = Command::DiskAdd {
+                node: NodeId(*other),
+                uuid: [1 + *other as u8; 16],
+                blocks: 1 << 20,
+            };
             self.nodes[&node].propose(disk).await.unwrap();
         }
         self.settled(self.nodes.len()).await;
     }
 
-    /// Checks that exactly this node leaves within 10 s, stays outside, and returns when the network heals. Returns how long its
-    /// return took.
+    /// Checks that exactly this node leaves within 10 s, stays outside, and returns when the
+    /// network heals. Returns how long its return took.
     async fn loses_only(&self, victim: u32) -> Duration {
-        let others: VecSet<NodeId> = self.nodes.keys().filter(|node| **node != victim).map(|node| NodeId(*node)).collect();
-        let lives = || others.iter().map(|node| self.nodes[&node.0].incarnation()).collect::<Vec<_>>();
+        let others: VecSet<NodeId> = self
+            .nodes
+            .keys()
+            .filter(|node| **node != victim)
+            .map(|node| NodeId(*node))
+            .collect();
+        let lives = || {
+            others
+                .iter()
+                .map(|node| self.nodes[&node.0].incarnation())
+                .collect::<Vec<_>>()
+        };
         let serves = |node: &NodeId| {
             let view = self.view(node.0).unwrap();
-            view.config.up() == others && view.recovered == Layer::Fs && self.nodes[&node.0].lease_valid()
+            view.config.up() == others
+                && view.recovered == Layer::Fs
+                && self.nodes[&node.0].lease_valid()
         };
         let before = lives();
-        let took = self.until("the others continue", |_| others.iter().all(serves)).await;
+        let took = self
+            .until("the others continue", |_| others.iter().all(serves))
+            .await;
         assert!(took < Duration::from_secs(8), "{took:?}");
         let epoch = || self.view(others.first().unwrap().0).unwrap().epoch();
         let first = epoch();
@@ -547,14 +771,22 @@ async fn digests_reveal_a_changed_configuration() {
     assert_eq!(digests(&world), [digests(&world)[0]; 3]);
     world.kill(3, true);
     let mut saved = world.stores[&3].load().unwrap();
-    let name = saved.snapshot.machine.windows(4).position(|bytes| bytes == b"test").unwrap();
+    let name = saved
+        .snapshot
+        .machine
+        .windows(4)
+        .position(|bytes| bytes == b"test")
+        .unwrap();
     saved.snapshot.machine[name] ^= 1;
     world.stores.insert(3, Arc::new(MemoryStore::with(saved)));
     world.start(3);
     world.settled(3).await;
     world.pass(Duration::from_secs(2)).await;
     let [one, two, three] = digests(&world);
-    assert!(one == two && one.index == three.index && one.hash != three.hash, "{one:?} {two:?} {three:?}");
+    assert!(
+        one == two && one.index == three.index && one.hash != three.hash,
+        "{one:?} {two:?} {three:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -562,19 +794,36 @@ async fn the_barrier_awaits_all_nodes_and_layers() {
     let mut world = World::new(13).await;
     world.layers = false;
     let node = Arc::clone(&world.nodes[&1]);
-    node.propose(Command::NodeJoin { name: "n2".into(), addr: "sim:2".into() }).await.unwrap();
+    node.propose(Command::NodeJoin {
+        name: "n2".into(),
+        addr: "sim:2".into(),
+    })
+    .await
+    .unwrap();
     world.stores.insert(2, Arc::new(MemoryStore::new()));
     world.start(2);
-    world.until("both see the epoch", |w| (1..=2).all(|n| w.view(n).unwrap().epoch() == Epoch(2))).await;
+    world
+        .until("both see the epoch", |w| {
+            (1..=2).all(|n| w.view(n).unwrap().epoch() == Epoch(2))
+        })
+        .await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(world.view(1).unwrap().recovered, Layer::Cluster);
     let two = Arc::clone(&world.nodes[&2]);
     two.finish(Epoch(1), Layer::Mirror);
     two.finish(Epoch(2), Layer::Sld);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(world.view(1).unwrap().recovered, Layer::Cluster, "an old report, and one with a gap");
+    assert_eq!(
+        world.view(1).unwrap().recovered,
+        Layer::Cluster,
+        "an old report, and one with a gap"
+    );
     two.finish(Epoch(2), Layer::Mirror);
-    world.until("n1's earlier report counts", |w| (1..=2).all(|n| w.view(n).unwrap().recovered == Layer::Sld)).await;
+    world
+        .until("n1's earlier report counts", |w| {
+            (1..=2).all(|n| w.view(n).unwrap().recovered == Layer::Sld)
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -597,19 +846,33 @@ async fn a_failing_store_stops_the_node() {
         fn load(&self) -> Result<crate::store::Saved, crate::store::StoreError> {
             self.0.load()
         }
-        fn save(&self, batch: Batch) -> cluster::BoxFuture<'_, Result<(), crate::store::StoreError>> {
+        fn save(
+            &self,
+            batch: Batch,
+        ) -> cluster::BoxFuture<'_, Result<(), crate::store::StoreError>> {
             let mut left = self.1.lock();
             if *left == 0 {
-                return Box::pin(async { Err(crate::store::StoreError("the disk is gone".into())) });
+                return Box::pin(async {
+                    Err(crate::store::StoreError("the disk is gone".into()))
+                });
             }
             *left -= 1;
             self.0.save(batch)
         }
     }
     let mut config = Config::default();
-    config.apply(&Command::Init { cluster: [3; 16], name: "test".into() });
-    config.apply(&Command::NodeJoin { name: "n1".into(), addr: "sim:1".into() });
-    config.apply(&Command::SetVoter { node: NodeId(1), voter: true });
+    config.apply(&Command::Init {
+        cluster: [3; 16],
+        name: "test".into(),
+    });
+    config.apply(&Command::NodeJoin {
+        name: "n1".into(),
+        addr: "sim:1".into(),
+    });
+    config.apply(&Command::SetVoter {
+        node: NodeId(1),
+        voter: true,
+    });
     let store = Failing(MemoryStore::new(), Mutex::new(8));
     store.save(bootstrap(config, NodeId(1))).await.unwrap();
     let net = SimNet::new(1);
@@ -628,7 +891,10 @@ async fn a_failing_store_stops_the_node() {
     for n in 2..20 {
         let _ = tokio::time::timeout(
             Duration::from_secs(1),
-            node.propose(Command::NodeJoin { name: format!("n{n}"), addr: format!("sim:{n}") }),
+            node.propose(Command::NodeJoin {
+                name: format!("n{n}"),
+                addr: format!("sim:{n}"),
+            }),
         )
         .await;
     }
@@ -648,9 +914,19 @@ async fn malformed_messages_are_ignored() {
     rogue.register(Channel::Admin, Arc::new(Nobody));
     let mut rng = cluster::prng::Prng::new(1);
     for _ in 0..2000 {
-        let channel = if rng.one_in(2) { Channel::Raft } else { Channel::Membership };
-        let bytes: Vec<u8> = (0..rng.below(60)).map(|_| (rng.next_u64() as u8) & if rng.one_in(2) { 3 } else { 255 }).collect();
-        rogue.send(NodeId(1 + rng.below(3) as u32), channel, Message::new(Bytes::from(bytes)));
+        let channel = if rng.one_in(2) {
+            Channel::Raft
+        } else {
+            Channel::Membership
+        };
+        let bytes: Vec<u8> = (0..rng.below(60))
+            .map(|_| (rng.next_u64() as u8) & if rng.one_in(2) { 3 } else { 255 })
+            .collect();
+        rogue.send(
+            NodeId(1 + rng.below(3) as u32),
+            channel,
+            Message::new(Bytes::from(bytes)),
+        );
     }
     tokio::time::sleep(Duration::from_secs(5)).await;
     world.settled(3).await;
@@ -668,9 +944,9 @@ async fn the_same_seed_gives_the_same_run() {
     assert_eq!(traces[0], traces[1]);
 }
 
-/// Applies random faults. Nodes die with or without notice, and restart, some without their stores. Links are cut in one or
-/// both directions, sessions break, and machines are suspended. The invariants must hold at every moment. After the faults,
-/// the cluster must recover by itself.
+/// Applies random faults. Nodes die with or without notice, and restart, some without their stores.
+/// Links are cut in one or both directions, sessions break, and machines are suspended. The
+/// invariants must hold at every moment. After the faults, the cluster must recover by itself.
 async fn faults(seed: u64, nodes: u32) {
     let mut world = World::of(seed, nodes).await;
     let mut rng = Rng::new(seed ^ 77);
@@ -684,7 +960,9 @@ async fn faults(seed: u64, nodes: u32) {
         match rng.below(12) {
             0..=1 if world.nodes.contains_key(&a) => world.kill(a, rng.percent(50)),
             2..=4 => {
-                let gone: Vec<u32> = (1..=nodes).filter(|n| !world.nodes.contains_key(n)).collect();
+                let gone: Vec<u32> = (1..=nodes)
+                    .filter(|n| !world.nodes.contains_key(n))
+                    .collect();
                 for id in gone {
                     if may_forget > 0 && rng.percent(30) {
                         may_forget -= 1;
@@ -700,13 +978,20 @@ async fn faults(seed: u64, nodes: u32) {
             9 if a != b => world.net.break_session(NodeId(a), NodeId(b)),
             10 | 11 => {
                 let (one, other): (Vec<u32>, Vec<u32>) = (1..=nodes).partition(|_| rng.percent(40));
-                one.iter().for_each(|a| other.iter().for_each(|b| world.net.cut(NodeId(*a), NodeId(*b))));
+                one.iter().for_each(|a| {
+                    other
+                        .iter()
+                        .for_each(|b| world.net.cut(NodeId(*a), NodeId(*b)))
+                });
             }
             _ => world.net.heal_all(),
         }
         if let Some(node) = world.nodes.get(&b).cloned() {
             tokens = tokens.wrapping_add(1);
-            let command = Command::TokenAdd { hash: [tokens; 32], expires_unix: 1 };
+            let command = Command::TokenAdd {
+                hash: [tokens; 32],
+                expires_unix: 1,
+            };
             tokio::spawn(async move { node.propose(command).await });
         }
         for _ in 0..rng.below(400) {

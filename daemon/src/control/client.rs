@@ -1,4 +1,5 @@
-//! The command's end of the control socket. It never waits longer than its caller allows, even if the daemon is frozen.
+//! The command's end of the control socket. It never waits longer than its caller allows, even if
+//! the daemon is frozen.
 
 use super::{AnswerLine, NOT_UNDERSTOOD, Request, RequestLine, public_socket};
 use crate::process::{self, Process};
@@ -13,7 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts the installed version";
+const TOO_OLD: &str = "the running pulsard is too old for this command; 'pulsar restart' starts \
+                       the installed version";
 /// How long a request that needs no work may take.
 pub const QUICK: Duration = Duration::from_secs(2);
 
@@ -22,19 +24,24 @@ pub const QUICK: Duration = Duration::from_secs(2);
 pub enum NoAnswer {
     /// The daemon is not running.
     #[error(
-        "pulsard is not running on this machine (nothing listens on {0}: {1}); start it with 'systemctl start pulsard' or 'pulsar start'"
+        "pulsard is not running on this machine (nothing listens on {0}: {1}); start it with \
+         'systemctl start pulsard' or 'pulsar start'"
     )]
     NotRunning(String, String),
     /// The daemon is starting.
     #[error(
-        "pulsard is starting: it is waiting for its disks or its address, or reading its disks' logs; see 'journalctl -u pulsard'"
+        "pulsard is starting: it is waiting for its disks or its address, or reading its disks' \
+         logs; see 'journalctl -u pulsard'"
     )]
     Starting,
     /// Only root may use the socket.
     #[error("only root may use {0}; try with sudo")]
     NotAllowed(String),
     /// The request timed out.
-    #[error("pulsard did not answer within {0} s: it is frozen or the machine is overloaded; see its log")]
+    #[error(
+        "pulsard did not answer within {0} s: it is frozen or the machine is overloaded; see its \
+         log"
+    )]
     TimedOut(u64),
     /// The connection broke.
     #[error("pulsard closed the connection before it answered: {0}; see its log")]
@@ -60,15 +67,22 @@ pub struct Client {
 impl Client {
     /// A client for a control socket.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Client { socket: socket.into(), pid_files: Vec::new() }
+        Client {
+            socket: socket.into(),
+            pid_files: Vec::new(),
+        }
     }
 
     /// A client for the daemon of a node.
     pub fn of(settings: &Settings) -> Self {
-        Client { socket: settings.control.clone(), pid_files: process::pid_files(settings).into() }
+        Client {
+            socket: settings.control.clone(),
+            pid_files: process::pid_files(settings).into(),
+        }
     }
 
-    /// Sends a request and returns the last answer. Earlier answers go to `progress`. `idle` limits the wait for each answer.
+    /// Sends a request and returns the last answer. Earlier answers go to `progress`. `idle` limits
+    /// the wait for each answer.
     ///
     /// # Errors
     /// If there is no answer in time. An [`Answer::Error`] is turned into a `Failure`.
@@ -99,25 +113,38 @@ impl Client {
         next(&self.open(request, None), idle)
     }
 
-    /// Reads an [`Answer::Error`]. Daemons of all versions send only a sentence, so this alone finds the cause in it.
+    /// Reads an [`Answer::Error`]. Daemons of all versions send only a sentence, so this alone
+    /// finds the cause in it.
     pub fn failure(message: String) -> Failure {
         let cause = match message.split_once(": ") {
             Some((READER_GONE, _)) => Some(Cause::ReaderGone),
-            Some((NOT_UNDERSTOOD | "the request was not understood", why)) if why.starts_with("unknown variant") => {
-                return Failure { cause: Some(Cause::UnknownRequest), ..Failure::new(TOO_OLD) };
+            Some((NOT_UNDERSTOOD | "the request was not understood", why))
+                if why.starts_with("unknown variant") =>
+            {
+                return Failure {
+                    cause: Some(Cause::UnknownRequest),
+                    ..Failure::new(TOO_OLD)
+                };
             }
             _ => None,
         };
-        Failure { cause, ..Failure::new(message) }
+        Failure {
+            cause,
+            ..Failure::new(message)
+        }
     }
 
-    /// Sends the request in a separate thread, because neither connecting nor reading has a time limit of its own.
+    /// Sends the request in a separate thread, because neither connecting nor reading has a time
+    /// limit of its own.
     fn open(&self, request: Request, fd: Option<OwnedFd>) -> mpsc::Receiver<Heard> {
         let (sender, receiver) = mpsc::sync_channel(64);
         let Client { socket, pid_files } = self.clone();
         std::thread::spawn(move || {
-            let Err(error) = converse(&socket, request, fd, &sender) else { return };
-            let starts = matches!(error, NoAnswer::NotRunning(..)) && Process::named_by(&pid_files).is_some();
+            let Err(error) = converse(&socket, request, fd, &sender) else {
+                return;
+            };
+            let starts = matches!(error, NoAnswer::NotRunning(..))
+                && Process::named_by(&pid_files).is_some();
             let _ = sender.send(Err(if starts { NoAnswer::Starting } else { error }));
         });
         receiver
@@ -132,21 +159,30 @@ fn next(answers: &mpsc::Receiver<Heard>, idle: Duration) -> Heard {
     }
 }
 
-fn converse(socket: &Path, request: Request, mut fd: Option<OwnedFd>, answers: &mpsc::SyncSender<Heard>) -> Result<(), NoAnswer> {
+fn converse(
+    socket: &Path,
+    request: Request,
+    mut fd: Option<OwnedFd>,
+    answers: &mpsc::SyncSender<Heard>,
+) -> Result<(), NoAnswer> {
     let name = socket.display().to_string();
     let no_daemon = |e: std::io::Error| match e.kind() {
         std::io::ErrorKind::PermissionDenied => NoAnswer::NotAllowed(name.clone()),
         _ => NoAnswer::NotRunning(name.clone(), e.to_string()),
     };
     let broken = |e: std::io::Error| NoAnswer::Broken(e.to_string());
-    let connect =
-        |socket: &Path| linux::socket::short_path(socket).and_then(|(short, _dir)| UnixStream::connect(short)).map_err(no_daemon);
+    let connect = |socket: &Path| {
+        linux::socket::short_path(socket)
+            .and_then(|(short, _dir)| UnixStream::connect(short))
+            .map_err(no_daemon)
+    };
     let public = public_socket(socket);
     let stream = match connect(socket) {
         Err(NoAnswer::NotAllowed(_)) if request.is_public() && public.exists() => connect(&public),
         other => other,
     }?;
-    let mut line = serde_json::to_vec(&RequestLine::new(request)).map_err(|e| NoAnswer::Broken(e.to_string()))?;
+    let mut line = serde_json::to_vec(&RequestLine::new(request))
+        .map_err(|e| NoAnswer::Broken(e.to_string()))?;
     line.push(b'\n');
     let mut sent = 0;
     while let Some(rest) = line.get(sent..).filter(|r| !r.is_empty()) {
@@ -172,15 +208,41 @@ mod tests {
     fn sentences_of_old_daemons_have_causes() {
         let unknown = serde_json::from_str::<Request>(r#""later""#).unwrap_err();
         let cases = [
-            ("the receiver has gone: Broken pipe (os error 32)".into(), Some(Cause::ReaderGone)),
-            (format!("pulsard did not understand the request: {unknown}"), Some(Cause::UnknownRequest)),
-            (format!("the request was not understood: {unknown}"), Some(Cause::UnknownRequest)),
-            (format!("cannot read catalog in file system pulsar.services: {unknown}"), None),
-            ("pulsard did not understand the request: it is too long".into(), None),
+            (
+                "the receiver has gone: Broken pipe (os error 32)".into(),
+                Some(Cause::ReaderGone),
+            ),
+            (
+                format!("pulsard did not understand the request: {unknown}"),
+                Some(Cause::UnknownRequest),
+            ),
+            (
+                format!("the request was not understood: {unknown}"),
+                Some(Cause::UnknownRequest),
+            ),
+            (
+                format!("cannot read catalog in file system pulsar.services: {unknown}"),
+                None,
+            ),
+            (
+                "pulsard did not understand the request: it is too long".into(),
+                None,
+            ),
         ];
         for (message, cause) in cases {
-            let said = if cause == Some(Cause::UnknownRequest) { TOO_OLD.into() } else { message.clone() };
-            assert_eq!(Client::failure(message), Failure { message: said, code: 1, cause });
+            let said = if cause == Some(Cause::UnknownRequest) {
+                TOO_OLD.into()
+            } else {
+                message.clone()
+            };
+            assert_eq!(
+                Client::failure(message),
+                Failure {
+                    message: said,
+                    code: 1,
+                    cause
+                }
+            );
         }
     }
 }

@@ -1,11 +1,12 @@
-//! The protocol between commands and the daemon of their machine, over a unix socket (mode 0600). The request is one line of
-//! JSON, and so is each answer. The last answer is one for which [`Answer::is_last`] holds. A mount request carries the
-//! descriptor of /dev/fuse (SCM_RIGHTS).
+//! The protocol between commands and the daemon of their machine, over a unix socket (mode 0600).
+//! The request is one line of JSON, and so is each answer. The last answer is one for which
+//! [`Answer::is_last`] holds. A mount request carries the descriptor of /dev/fuse (SCM_RIGHTS).
 //!
-//! Invariants: a request has at most [`REQUEST_BYTES_MAX`]. Only root and the daemon's own user get an answer. A client never
-//! waits longer than its timeout, whatever the daemon does.
+//! Invariants: a request has at most [`REQUEST_BYTES_MAX`]. Only root and the daemon's own user get
+//! an answer. A client never waits longer than its timeout, whatever the daemon does.
 //!
-//! A second, public socket gives all users the status and their own quotas. They cannot use up the connections of the first one.
+//! A second, public socket gives all users the status and their own quotas. They cannot use up the
+//! connections of the first one.
 
 pub mod client;
 pub mod server;
@@ -17,7 +18,8 @@ use node::report::status::SCHEMA_VERSION;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// The beginning of the answer to a request that the daemon cannot decode. Clients of other versions depend on it.
+/// The beginning of the answer to a request that the daemon cannot decode. Clients of other
+/// versions depend on it.
 const NOT_UNDERSTOOD: &str = "pulsard did not understand the request";
 
 /// The longest request line. The longest file of `pulsar apply` must fit.
@@ -36,7 +38,8 @@ pub enum Request {
     Ping,
     /// Get the status report.
     Status,
-    /// Get the events after number `since`. With `follow`, later events follow until the client disconnects.
+    /// Get the events after number `since`. With `follow`, later events follow until the client
+    /// disconnects.
     Events {
         /// The newest event that the client has; 0 for all that are kept.
         since: u64,
@@ -72,7 +75,8 @@ pub enum Request {
         #[serde(default)]
         sparse: bool,
     },
-    /// Replace a failed disk. The new disk is prepared first, unless it is a disk of this node already.
+    /// Replace a failed disk. The new disk is prepared first, unless it is a disk of this node
+    /// already.
     DiskReplace {
         /// The failed disk.
         old: u32,
@@ -121,7 +125,8 @@ pub enum Request {
         /// The device or file.
         path: PathBuf,
     },
-    /// Report the consequences of `DiskAdopt`. An older daemon would ignore a flag there, and adopt the disk.
+    /// Report the consequences of `DiskAdopt`. An older daemon would ignore a flag there, and adopt
+    /// the disk.
     DiskAdoptDryRun {
         /// The device or file.
         path: PathBuf,
@@ -162,7 +167,8 @@ pub enum Request {
     Balance(TaskAction),
     /// Create a file system.
     Mkfs(MkfsOrder),
-    /// Create a file system that spreads its copies by this key. An older daemon would ignore a field for that.
+    /// Create a file system that spreads its copies by this key. An older daemon would ignore a
+    /// field for that.
     MkfsWithSpread(MkfsOrder, String),
     /// Set labels of a node.
     NodeLabel {
@@ -179,11 +185,13 @@ pub enum Request {
         dir: PathBuf,
         /// Its mount options. The next daemon mounts it again with these.
         options: Vec<String>,
-        /// Whether the mount has a hidden root. The command attaches such a mount while it waits for the answer.
+        /// Whether the mount has a hidden root. The command attaches such a mount while it waits
+        /// for the answer.
         #[serde(default)]
         hidden_root: bool,
     },
-    /// Check that the daemon knows hidden roots, and the prefix in the source of a mount. Older daemons answer with an error.
+    /// Check that the daemon knows hidden roots, and the prefix in the source of a mount. Older
+    /// daemons answer with an error.
     KnowsHiddenRoots,
     /// Report that the options of a mount have changed.
     Remount {
@@ -237,9 +245,11 @@ pub enum Request {
     RenewConsent,
     /// Flush all data that programs on this node have written.
     Sync,
-    /// Like `Sync`, but give up if the cluster cannot write, and leave the reports of losses to the programs.
+    /// Like `Sync`, but give up if the cluster cannot write, and leave the reports of losses to the
+    /// programs.
     FlushIfPossible,
-    /// Restart the daemon, and keep its mounts alive. On success the connection closes without an answer.
+    /// Restart the daemon, and keep its mounts alive. On success the connection closes without an
+    /// answer.
     Restart,
     /// Wait until the daemon serves the mounts that it has inherited.
     Resumed,
@@ -259,7 +269,10 @@ pub enum Request {
 impl Request {
     /// Whether the public socket answers it.
     fn is_public(&self) -> bool {
-        matches!(self, Request::Status | Request::Quotas(_, QuotaOrder::List(_)))
+        matches!(
+            self,
+            Request::Status | Request::Quotas(_, QuotaOrder::List(_))
+        )
     }
 }
 
@@ -292,7 +305,10 @@ pub struct RequestLine {
 impl RequestLine {
     /// Wraps a request.
     pub fn new(request: Request) -> Self {
-        RequestLine { schema_version: SCHEMA_VERSION, request }
+        RequestLine {
+            schema_version: SCHEMA_VERSION,
+            request,
+        }
     }
 }
 

@@ -17,7 +17,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 
-/// The maximum number of concurrent connections. Further clients wait, or take the place of idle ones.
+/// The maximum number of concurrent connections. Further clients wait, or take the place of idle
+/// ones.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a client may take to send its request.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
@@ -26,9 +27,16 @@ const ANSWERS_QUEUED_MAX: usize = 64;
 
 /// Handles control requests.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers a request. [`Answer::is_last`] must hold for the last answer that it sends. The future is dropped when the
-    /// client disconnects, so work that must not stop halfway needs a task of its own.
-    fn handle(self: Arc<Self>, request: Request, peer: Peer, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()>;
+    /// Answers a request. [`Answer::is_last`] must hold for the last answer that it sends. The
+    /// future is dropped when the client disconnects, so work that must not stop halfway needs a
+    /// task of its own.
+    fn handle(
+        self: Arc<Self>,
+        request: Request,
+        peer: Peer,
+        fd: Option<OwnedFd>,
+        answers: Answers,
+    ) -> BoxFuture<'static, ()>;
 }
 
 /// A listening control socket. It is removed when this is dropped.
@@ -45,8 +53,8 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Listens on a socket. Replaces a socket that a dead daemon left. The caller must hold the lock on the state directory, so
-    /// that no other daemon can be listening there.
+    /// Listens on a socket. Replaces a socket that a dead daemon left. The caller must hold the
+    /// lock on the state directory, so that no other daemon can be listening there.
     pub fn bind(path: &Path) -> Outcome<Server> {
         Server::listen(path, false)
     }
@@ -67,8 +75,16 @@ impl Server {
         }
         let (short, _dir) = linux::socket::short_path(path).context(what)?;
         let listener = UnixListener::bind(short).context(what)?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(if public { 0o666 } else { 0o600 })).context(what)?;
-        Ok(Server { listener, path: path.to_path_buf(), public })
+        std::fs::set_permissions(
+            path,
+            std::fs::Permissions::from_mode(if public { 0o666 } else { 0o600 }),
+        )
+        .context(what)?;
+        Ok(Server {
+            listener,
+            path: path.to_path_buf(),
+            public,
+        })
     }
 
     /// Serves until the future is dropped.
@@ -79,7 +95,12 @@ impl Server {
             while tasks.try_join_next().is_some() {}
             match self.listener.accept().await {
                 Ok((stream, _)) if !self.public && !is_privileged(&stream) => {}
-                Ok((stream, _)) => drop(tasks.spawn(serve(stream, connection_limit.take().await, self.public, handler.clone()))),
+                Ok((stream, _)) => drop(tasks.spawn(serve(
+                    stream,
+                    connection_limit.take().await,
+                    self.public,
+                    handler.clone(),
+                ))),
                 Err(e) => {
                     tracing::warn!("cannot accept a connection on the control socket: {e}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -90,11 +111,23 @@ impl Server {
 }
 
 fn is_privileged(stream: &UnixStream) -> bool {
-    stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == nix::unistd::geteuid().as_raw())
+    stream
+        .peer_cred()
+        .is_ok_and(|peer| peer.uid() == 0 || peer.uid() == nix::unistd::geteuid().as_raw())
 }
 
-async fn serve(mut stream: UnixStream, mut ticket: Ticket, public: bool, handler: Arc<impl Handler>) {
-    let (request, fd) = match tokio::time::timeout(REQUEST_TIME_MAX, ticket.wait_for_client(read_request(&mut stream))).await {
+async fn serve(
+    mut stream: UnixStream,
+    mut ticket: Ticket,
+    public: bool,
+    handler: Arc<impl Handler>,
+) {
+    let (request, fd) = match tokio::time::timeout(
+        REQUEST_TIME_MAX,
+        ticket.wait_for_client(read_request(&mut stream)),
+    )
+    .await
+    {
         Ok(Ok(Ok(request))) => request,
         Ok(Ok(Err(e))) => {
             let refusal = Answer::error(format!("{}: {e}", super::NOT_UNDERSTOOD));
@@ -131,7 +164,11 @@ async fn serve(mut stream: UnixStream, mut ticket: Ticket, public: bool, handler
 
 /// Resolves when the client has closed its end.
 async fn gone(stream: &UnixStream) {
-    while stream.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+    while stream
+        .ready(Interest::READABLE)
+        .await
+        .is_ok_and(|ready| !ready.is_read_closed())
+    {
         // Discard any bytes after the request, so that this loop does not spin.
         match stream.try_read(&mut [0; 512]) {
             Ok(0) => return,
@@ -142,7 +179,10 @@ async fn gone(stream: &UnixStream) {
 }
 
 async fn write(stream: &mut UnixStream, answer: Answer) -> std::io::Result<()> {
-    let mut line = serde_json::to_vec(&AnswerLine { schema_version: SCHEMA_VERSION, answer })?;
+    let mut line = serde_json::to_vec(&AnswerLine {
+        schema_version: SCHEMA_VERSION,
+        answer,
+    })?;
     line.push(b'\n');
     stream.write_all(&line).await
 }
@@ -150,9 +190,14 @@ async fn write(stream: &mut UnixStream, answer: Answer) -> std::io::Result<()> {
 async fn read_request(stream: &mut UnixStream) -> Result<(Request, Option<OwnedFd>), String> {
     let (mut line, mut fds, mut buffer) = (Vec::new(), Vec::new(), [0; 4096]);
     while line.last() != Some(&b'\n') {
-        // A plain read discards descriptors, so ordinary users cannot fill the daemon's table with them.
+        // A plain read discards descriptors, so ordinary users cannot fill the daemon's table with
+        // them.
         let read = if is_privileged(stream) {
-            let received = stream.async_io(Interest::READABLE, || linux::socket::receive(&*stream, &mut buffer)).await;
+            let received = stream
+                .async_io(Interest::READABLE, || {
+                    linux::socket::receive(&*stream, &mut buffer)
+                })
+                .await;
             received.map(|(count, received)| {
                 fds.extend(received);
                 count
@@ -172,7 +217,8 @@ async fn read_request(stream: &mut UnixStream) -> Result<(Request, Option<OwnedF
     let line: RequestLine = serde_json::from_slice(&line).map_err(|e| e.to_string())?;
     if line.schema_version != SCHEMA_VERSION {
         return Err(format!(
-            "it has version {}, but this daemon speaks version {SCHEMA_VERSION}; use the pulsar command that came with the daemon",
+            "it has version {}, but this daemon speaks version {SCHEMA_VERSION}; use the pulsar \
+             command that came with the daemon",
             line.schema_version
         ));
     }
@@ -188,12 +234,22 @@ mod tests {
     struct Echo;
 
     impl Handler for Echo {
-        fn handle(self: Arc<Self>, request: Request, _: Peer, fd: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
+        fn handle(
+            self: Arc<Self>,
+            request: Request,
+            _: Peer,
+            fd: Option<OwnedFd>,
+            answers: Answers,
+        ) -> BoxFuture<'static, ()> {
             Box::pin(async move {
                 match request {
                     Request::Sync => std::future::pending().await,
                     _ => {
-                        let progress = Answer::Progress { text: "half".into(), done: 1, total: 2 };
+                        let progress = Answer::Progress {
+                            text: "half".into(),
+                            done: 1,
+                            total: 2,
+                        };
                         let _ = answers.send(progress).await;
                         let mut text = String::new();
                         if let Some(fd) = fd {
@@ -214,15 +270,25 @@ mod tests {
         std::fs::create_dir_all(&deep).unwrap();
         let path = deep.join("control.sock");
         let client = Client::new(&path);
-        assert!(matches!(client.try_call(Request::Ping, QUICK), Err(NoAnswer::NotRunning(..))));
+        assert!(matches!(
+            client.try_call(Request::Ping, QUICK),
+            Err(NoAnswer::NotRunning(..))
+        ));
 
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let server = {
             let _inside = runtime.enter();
             Server::bind(&path).unwrap()
         };
         let task = runtime.spawn(async move { server.run(Arc::new(Echo)).await });
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
 
         let file = dir.path().join("f");
         std::fs::write(&file, "hello").unwrap();

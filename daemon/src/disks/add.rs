@@ -1,4 +1,5 @@
-//! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes anything.
+//! The daemon's part of `disk add` and `disk replace`. The daemon runs all checks before it changes
+//! anything.
 
 use super::labels::Labels;
 use super::prepare::{Tell, Verdict, Wanted};
@@ -16,20 +17,38 @@ use std::path::{Path, PathBuf};
 
 /// Finds a disk of a node by its identity, if the cluster uses it.
 fn in_use(config: &Config, node: NodeId, uuid: &[u8; 16]) -> Option<DiskId> {
-    config.disks.iter().find(|(_, disk)| disk.node == node && disk.uuid == *uuid && !disk.is_out()).map(|(id, _)| *id)
+    config
+        .disks
+        .iter()
+        .find(|(_, disk)| disk.node == node && disk.uuid == *uuid && !disk.is_out())
+        .map(|(id, _)| *id)
 }
 
-/// Decides whether a disk with a label can be added to a cluster, perhaps in place of the disk `old`.
+/// Decides whether a disk with a label can be added to a cluster, perhaps in place of the disk
+/// `old`.
 fn judge(config: &Config, label: &Label, old: Option<DiskId>) -> Verdict {
     if label.cluster != config.cluster {
         return Verdict::Ask;
     }
-    let Some((id, _)) = config.disks.iter().find(|(_, disk)| disk.uuid == label.uuid) else {
-        return if config.retired.contains(&label.uuid) { Verdict::Ask } else { Verdict::Unfinished };
+    let Some((id, _)) = config
+        .disks
+        .iter()
+        .find(|(_, disk)| disk.uuid == label.uuid)
+    else {
+        return if config.retired.contains(&label.uuid) {
+            Verdict::Ask
+        } else {
+            Verdict::Unfinished
+        };
     };
-    let has_copies = config.mirrors.values().any(|mirror| mirror.members.iter().any(|copy| copy.disk == *id));
+    let has_copies = config
+        .mirrors
+        .values()
+        .any(|mirror| mirror.members.iter().any(|copy| copy.disk == *id));
     if has_copies && old != Some(*id) {
-        return Verdict::Never(format!("it is disk {id} of this cluster and holds data; 'pulsar status' says what to do"));
+        return Verdict::Never(format!(
+            "it is disk {id} of this cluster and holds data; 'pulsar status' says what to do"
+        ));
     }
     Verdict::Ask
 }
@@ -51,22 +70,34 @@ impl Commands {
     pub(crate) async fn disk_add(&self, wanted: &Wanted, tell: &Tell) -> Outcome<String> {
         backing::refuse_pulsar(&wanted.path).await?;
         let (label, config) = (labels::read(&wanted.path).await, self.node.config());
-        if let Some(id) = label.and_then(|label| in_use(&config, self.node.cluster().local(), &label.uuid)) {
-            bail!("{} is already disk {id} of this node", wanted.path.display());
+        if let Some(id) =
+            label.and_then(|label| in_use(&config, self.node.cluster().local(), &label.uuid))
+        {
+            bail!(
+                "{} is already disk {id} of this node",
+                wanted.path.display()
+            );
         }
         let (_, size) = self.take(wanted, None, tell).await?;
         let path = wanted.path.display();
         Ok(format!(
-            "{path} ({size}) is now part of the cluster. Pooled file systems use it at once, and 'pulsar fs grow NAME' gives its space to a reserved one"
+            "{path} ({size}) is now part of the cluster. Pooled file systems use it at once, and \
+             'pulsar fs grow NAME' gives its space to a reserved one"
         ))
     }
 
-    pub(crate) async fn disk_replace(&self, old: DiskId, wanted: &Wanted, tell: &Tell) -> Outcome<String> {
+    pub(crate) async fn disk_replace(
+        &self,
+        old: DiskId,
+        wanted: &Wanted,
+        tell: &Tell,
+    ) -> Outcome<String> {
         backing::refuse_pulsar(&wanted.path).await?;
         let failed = self.node.replaceable(old)?;
         let old_path = self.path_of(&failed).await?;
         let (label, config) = (labels::read(&wanted.path).await, self.node.config());
-        let added = label.filter(|label| in_use(&config, self.node.cluster().local(), &label.uuid).is_some());
+        let added = label
+            .filter(|label| in_use(&config, self.node.cluster().local(), &label.uuid).is_some());
         let uuid = match added {
             Some(label) => label.uuid,
             None => self.take(wanted, Some(old), tell).await?.0,
@@ -76,17 +107,32 @@ impl Commands {
             self.forget(&path, &uuid)?;
         }
         let path = wanted.path.display();
-        Ok(format!("{path} replaces {old} and receives all its copies; 'pulsar status' shows the progress"))
+        Ok(format!(
+            "{path} replaces {old} and receives all its copies; 'pulsar status' shows the progress"
+        ))
     }
 
     /// Adds a disk to the cluster. Returns its identity and its formatted size.
-    async fn take(&self, wanted: &Wanted, old: Option<DiskId>, tell: &Tell) -> Outcome<([u8; 16], String)> {
+    async fn take(
+        &self,
+        wanted: &Wanted,
+        old: Option<DiskId>,
+        tell: &Tell,
+    ) -> Outcome<([u8; 16], String)> {
         let what = || format!("disk {}", wanted.path.display());
         self.node.until_member().await?;
         let (config, node) = (self.node.config(), self.node.cluster().local());
         let disk = prepare::check(wanted, tell, |label| judge(&config, label, old)).await?;
         let uuid = identity::random().context(what)?;
-        ask(&config, &Command::DiskAdd { node, uuid, blocks: disk.data_blocks() }, old)?;
+        ask(
+            &config,
+            &Command::DiskAdd {
+                node,
+                uuid,
+                blocks: disk.data_blocks(),
+            },
+            old,
+        )?;
         disk.label(config.cluster, uuid, tell).await?;
 
         let settings = Settings::load(&self.config)?;
@@ -97,8 +143,17 @@ impl Commands {
         self.node.disk_forgotten(&name);
         let options = settings.mirror_options();
         let added = async {
-            let disk = OpenDisk::open(disk.keep(), config.cluster, options).await.context(what)?;
-            self.node.add_device(Device { name, uuid, blocks, disk }).await
+            let disk = OpenDisk::open(disk.keep(), config.cluster, options)
+                .await
+                .context(what)?;
+            self.node
+                .add_device(Device {
+                    name,
+                    uuid,
+                    blocks,
+                    disk,
+                })
+                .await
         };
         if let Err(e) = added.await {
             remove_disk(&self.config, &path)?;
@@ -107,8 +162,8 @@ impl Commands {
         Ok((uuid, size))
     }
 
-    /// The path of a disk in the settings. If no path has its label, this is the only path without a known label, if there is
-    /// exactly one.
+    /// The path of a disk in the settings. If no path has its label, this is the only path without
+    /// a known label, if there is exactly one.
     pub(crate) async fn path_of(&self, uuid: &[u8; 16]) -> Outcome<Option<PathBuf>> {
         let settings = Settings::load(&self.config)?;
         let known = Labels::load(&settings.state_dir);
@@ -137,7 +192,13 @@ impl Commands {
         self.node.disk_forgotten(&path.display().to_string());
         settings.disks.retain(|disk| disk.path != path);
         remove_disk(&self.config, path)?;
-        labels.keep(&settings.disks.iter().map(|disk| disk.path.as_path()).collect::<Vec<_>>());
+        labels.keep(
+            &settings
+                .disks
+                .iter()
+                .map(|disk| disk.path.as_path())
+                .collect::<Vec<_>>(),
+        );
         labels.save(&settings.state_dir)
     }
 }

@@ -14,28 +14,53 @@ use std::sync::Arc;
 
 impl Commands {
     /// Takes over a disk that another node had.
-    pub(crate) async fn disk_adopt(&self, path: &Path, dry_run: bool, answers: &Answers) -> Outcome<String> {
+    pub(crate) async fn disk_adopt(
+        &self,
+        path: &Path,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
         let what = || format!("disk {}", path.display());
         backing::refuse_pulsar(path).await?;
         self.node.until_member().await?;
         let (config, me) = (self.node.config(), self.node.cluster().local());
-        let label =
-            labels::read(path).await.ok_or_else(|| Failure::new(format!("{}: it is not a disk of a Pulsar cluster", what())))?;
+        let label = labels::read(path).await.ok_or_else(|| {
+            Failure::new(format!("{}: it is not a disk of a Pulsar cluster", what()))
+        })?;
         if label.cluster != config.cluster {
             bail!("{}: it is a disk of another cluster", what());
         }
-        let Some((id, info)) = config.disks.iter().find(|(_, disk)| disk.uuid == label.uuid) else {
-            let text = "the cluster has removed it; to erase it and use it again, run 'pulsar disk add'";
+        let Some((id, info)) = config
+            .disks
+            .iter()
+            .find(|(_, disk)| disk.uuid == label.uuid)
+        else {
+            let text =
+                "the cluster has removed it; to erase it and use it again, run 'pulsar disk add'";
             bail!("{}: {text}", what());
         };
         if info.node == me && !info.is_out() {
             bail!("{} is already disk {id} of this node", path.display());
         }
-        let command = Command::DiskAdopt { disk: *id, node: me };
+        let command = Command::DiskAdopt {
+            disk: *id,
+            node: me,
+        };
         if dry_run {
             // A dry run must not open the disk for writing, because that replays its log.
-            self.node.change(command, How { dry_run, ..How::default() }, answers).await?;
-            return Ok(format!("{id} would become a disk of this node; nothing was changed"));
+            self.node
+                .change(
+                    command,
+                    How {
+                        dry_run,
+                        ..How::default()
+                    },
+                    answers,
+                )
+                .await?;
+            return Ok(format!(
+                "{id} would become a disk of this node; nothing was changed"
+            ));
         }
         if let Applied::Refused(why) = Config::clone(&config).apply(&command) {
             return Err(Failure::new(why));
@@ -44,7 +69,9 @@ impl Commands {
         let settings = Settings::load(&self.config)?;
         let options = settings.mirror_options();
         let device = FileDevice::open(path).context(what)?;
-        let disk = OpenDisk::open(Arc::new(device), config.cluster, options).await.context(what)?;
+        let disk = OpenDisk::open(Arc::new(device), config.cluster, options)
+            .await
+            .context(what)?;
         labels::record(&settings.state_dir, path, label.uuid)?;
         let is_new = add_disk(&self.config, path)?;
         let made = self.node.adopt(*id, label.uuid, answers).await;
@@ -54,12 +81,22 @@ impl Commands {
         let made = made?;
         let name = path.display().to_string();
         self.node.disk_forgotten(&name);
-        self.node.add_device(Device { name, uuid: label.uuid, blocks: info.blocks, disk }).await?;
+        self.node
+            .add_device(Device {
+                name,
+                uuid: label.uuid,
+                blocks: info.blocks,
+                disk,
+            })
+            .await?;
         self.node.follow(&made, answers, |_| true).await;
-        Ok(format!("{id} is now a disk of this node, with all its data"))
+        Ok(format!(
+            "{id} is now a disk of this node, with all its data"
+        ))
     }
 
-    /// Closes file systems and disks that have left the cluster. Also removes the disks from the settings.
+    /// Closes file systems and disks that have left the cluster. Also removes the disks from the
+    /// settings.
     pub(crate) async fn follow_leavers(self: Arc<Self>) {
         let mut views = self.node.cluster().view();
         loop {
@@ -69,11 +106,20 @@ impl Commands {
             for uuid in self.node.retired(&config) {
                 let path = self.path_of(&uuid).await.ok().flatten();
                 self.node.close_device(&uuid).await;
-                let name = path.as_deref().map_or_else(String::new, |path| path.display().to_string());
+                let name = path
+                    .as_deref()
+                    .map_or_else(String::new, |path| path.display().to_string());
                 if let Some(Err(e)) = path.map(|path| self.forget(&path, &[0; 16])) {
-                    tracing::warn!("disk {name} has left the cluster, but pulsard cannot remove it from the settings: {e}");
+                    tracing::warn!(
+                        "disk {name} has left the cluster, but pulsard cannot remove it from the \
+                         settings: {e}"
+                    );
                 }
-                self.node.events().add(Kind::DiskRemoved, false, format!("disk {name} has left the cluster and is closed"));
+                self.node.events().add(
+                    Kind::DiskRemoved,
+                    false,
+                    format!("disk {name} has left the cluster and is closed"),
+                );
             }
             if views.changed().await.is_err() {
                 return;

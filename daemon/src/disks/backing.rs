@@ -1,5 +1,5 @@
-//! Keeps disks off Pulsar's own mounts. A mount waits for the recovery of each epoch, and that recovery waits for all disks. So a
-//! disk on a mount would stall the whole cluster.
+//! Keeps disks off Pulsar's own mounts. A mount waits for the recovery of each epoch, and that
+//! recovery waits for all disks. So a disk on a mount would stall the whole cluster.
 //!
 //! Excludes: the contents of a disk (`contents`).
 
@@ -12,16 +12,23 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-/// Refuses a disk whose blocks are stored on a Pulsar mount. The path may name a file that does not exist yet.
+/// Refuses a disk whose blocks are stored on a Pulsar mount. The path may name a file that does not
+/// exist yet.
 pub async fn refuse_pulsar(path: &Path) -> Outcome<()> {
     let own = path.to_owned();
     // The daemon itself may have to answer these calls.
-    let devices =
-        tokio::task::spawn_blocking(move || devices_below(&own)).await.context(|| format!("disk {}", path.display()))?;
+    let devices = tokio::task::spawn_blocking(move || devices_below(&own))
+        .await
+        .context(|| format!("disk {}", path.display()))?;
     let mounts = table::mounted().unwrap_or_default();
-    let Some(mount) = mounts.iter().find(|mount| devices.contains(&mount.device)) else { return Ok(()) };
+    let Some(mount) = mounts.iter().find(|mount| devices.contains(&mount.device)) else {
+        return Ok(());
+    };
     let (path, dir) = (path.display(), mount.dir.display());
-    bail!("disk {path}: it is stored on the Pulsar mount {dir}, so the cluster would wait for itself; use a local device or file")
+    bail!(
+        "disk {path}: it is stored on the Pulsar mount {dir}, so the cluster would wait for \
+         itself; use a local device or file"
+    )
 }
 
 /// All devices that a path depends on. Follows partitions, volumes, RAIDs and loop devices.
@@ -32,19 +39,32 @@ fn devices_below(path: &Path) -> BTreeSet<Device> {
         if !found.insert(device) {
             continue;
         }
-        let parts = std::fs::read_dir(dir.join("slaves")).into_iter().flatten().flatten().map(|entry| entry.path());
+        let parts = std::fs::read_dir(dir.join("slaves"))
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
         let whole = dir.join("partition").exists().then(|| dir.join(".."));
-        let numbers = parts.chain(whole).filter_map(|lower| std::fs::read_to_string(lower.join("dev")).ok());
+        let numbers = parts
+            .chain(whole)
+            .filter_map(|lower| std::fs::read_to_string(lower.join("dev")).ok());
         pending.extend(numbers.filter_map(|number| Device::parse(number.trim_end())));
         if let Ok(file) = std::fs::read(dir.join("loop/backing_file")) {
-            pending.extend(device_of(Path::new(OsStr::from_bytes(file.strip_suffix(b"\n").unwrap_or(&file)))));
+            pending.extend(device_of(Path::new(OsStr::from_bytes(
+                file.strip_suffix(b"\n").unwrap_or(&file),
+            ))));
         }
     }
     found
 }
 
-/// The block device at a path, or else the device of its file system. A missing or removed file counts as its directory.
+/// The block device at a path, or else the device of its file system. A missing or removed file
+/// counts as its directory.
 fn device_of(path: &Path) -> Option<Device> {
     let file = path.ancestors().find_map(|path| path.metadata().ok())?;
-    Some(Device::of(if file.file_type().is_block_device() { file.rdev() } else { file.dev() }))
+    Some(Device::of(if file.file_type().is_block_device() {
+        file.rdev()
+    } else {
+        file.dev()
+    }))
 }

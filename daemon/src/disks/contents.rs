@@ -1,5 +1,5 @@
-//! Identifies a disk's contents and users before Pulsar formats it. `blkid` of util-linux knows the formats.
-//! Pulsar's own label is read here.
+//! Identifies a disk's contents and users before Pulsar formats it. `blkid` of util-linux knows the
+//! formats. Pulsar's own label is read here.
 //!
 //! Excludes: the decision whether to take the disk (`prepare`).
 
@@ -34,8 +34,10 @@ pub(crate) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> 
     match read_label(device).await {
         Ok(label) => {
             let config = config_copy::read(device).await.context(what)?;
-            let name =
-                config.map_or_else(|| "a Pulsar cluster".into(), |(_, config)| format!("the Pulsar cluster {}", config.name));
+            let name = config.map_or_else(
+                || "a Pulsar cluster".into(),
+                |(_, config)| format!("the Pulsar cluster {}", config.name),
+            );
             return Ok(Contents::Pulsar(Box::new(label), format!("data of {name}")));
         }
         Err(OpenError::NotPulsar) => {}
@@ -44,11 +46,14 @@ pub(crate) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> 
     }
     Ok(match ask_blkid(path).await {
         Some(Some(known)) => Contents::Other(known),
-        // Any data in a file needs confirmation. A device may hold remnants of earlier use, which do not count.
+        // Any data in a file needs confirmation. A device may hold remnants of earlier use, which
+        // do not count.
         Some(None) if !path.is_file() || is_blank(device).await.context(what)? => Contents::Free,
         Some(None) => Contents::Other("data of an unknown kind".into()),
         None if is_blank(device).await.context(what)? => Contents::Free,
-        None => Contents::Other("data of an unknown kind (to identify it, install 'blkid' from util-linux)".into()),
+        None => Contents::Other(
+            "data of an unknown kind (to identify it, install 'blkid' from util-linux)".into(),
+        ),
     })
 }
 
@@ -56,25 +61,41 @@ pub(crate) async fn look(path: &Path, device: &FileDevice) -> Outcome<Contents> 
 async fn ask_blkid(path: &Path) -> Option<Option<String>> {
     for program in BLKID {
         let mut command = tokio::process::Command::new(program);
-        let Ok(output) = command.args(["-p", "-o", "export", "--"]).arg(path).output().await else { continue };
+        let Ok(output) = command
+            .args(["-p", "-o", "export", "--"])
+            .arg(path)
+            .output()
+            .await
+        else {
+            continue;
+        };
         return match output.status.code() {
             // Another program of this name may return the same code, but it prints something else.
             Some(0) if String::from_utf8_lossy(&output.stdout).contains("DEVNAME=") => {
                 Some(in_words(&String::from_utf8_lossy(&output.stdout)))
             }
             Some(2) => Some(None),
-            Some(8) => Some(Some(format!("signatures of several formats ('wipefs {}' lists them)", path.display()))),
+            Some(8) => Some(Some(format!(
+                "signatures of several formats ('wipefs {}' lists them)",
+                path.display()
+            ))),
             _ => None,
         };
     }
     None
 }
 
-/// Describes the output of `blkid -o export`. A blank partition has an entry in a partition table, but no type.
+/// Describes the output of `blkid -o export`. A blank partition has an entry in a partition table,
+/// but no type.
 fn in_words(text: &str) -> Option<String> {
-    let found: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once('=')).collect();
+    let found: BTreeMap<&str, &str> = text
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .collect();
     let Some(kind) = found.get("TYPE") else {
-        return found.get("PTTYPE").map(|table| format!("a partition table ({table})"));
+        return found
+            .get("PTTYPE")
+            .map(|table| format!("a partition table ({table})"));
     };
     let what = match found.get("USAGE") {
         Some(&"filesystem") => "a file system",
@@ -83,7 +104,10 @@ fn in_words(text: &str) -> Option<String> {
         _ if *kind == "swap" => "swap space",
         _ => "data",
     };
-    let name = found.get("LABEL").map(|label| format!(", named {label}")).unwrap_or_default();
+    let name = found
+        .get("LABEL")
+        .map(|label| format!(", named {label}"))
+        .unwrap_or_default();
     Some(format!("{what} ({kind}{name})"))
 }
 
@@ -91,15 +115,20 @@ fn in_words(text: &str) -> Option<String> {
 async fn is_blank(device: &FileDevice) -> std::io::Result<bool> {
     let count = device.blocks().min(ENDS / cluster::BLOCK_SIZE as u64);
     for at in [0, device.blocks() - count] {
-        if device.read(at, count as usize).await?.iter().any(|byte| *byte != 0) {
+        if device
+            .read(at, count as usize)
+            .await?
+            .iter()
+            .any(|byte| *byte != 0)
+        {
             return Ok(false);
         }
     }
     Ok(true)
 }
 
-/// Clears the end of a disk, where some formats have their signatures. Otherwise an old RAID could be assembled again at the
-/// next boot. The beginning is cleared when the disk is formatted.
+/// Clears the end of a disk, where some formats have their signatures. Otherwise an old RAID could
+/// be assembled again at the next boot. The beginning is cleared when the disk is formatted.
 pub(crate) fn clear_end(path: &Path) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(path)?;
     let end = file.seek(SeekFrom::End(0))?;
@@ -112,11 +141,18 @@ pub(crate) fn clear_end(path: &Path) -> std::io::Result<()> {
 /// Describes what uses a file, or a device or a partition on it, if that can be determined.
 pub(crate) fn used_for(path: &Path) -> Option<String> {
     let path = path.canonicalize().ok()?;
-    if path.is_file() { user_of_file(&path) } else { user_of_device(&path) }
+    if path.is_file() {
+        user_of_file(&path)
+    } else {
+        user_of_device(&path)
+    }
 }
 
 fn user_of_file(path: &Path) -> Option<String> {
-    if first_columns("/proc/swaps").iter().any(|(file, _)| Path::new(file) == path) {
+    if first_columns("/proc/swaps")
+        .iter()
+        .any(|(file, _)| Path::new(file) == path)
+    {
         return Some("it is used as swap space".into());
     }
     let holds = |device: &std::fs::DirEntry| {
@@ -124,20 +160,37 @@ fn user_of_file(path: &Path) -> Option<String> {
         file.is_ok_and(|file| Path::new(file.trim_end()) == path)
     };
     let device = entries(Path::new("/sys/class/block")).find(holds)?;
-    Some(format!("it is attached to /dev/{}", device.file_name().to_string_lossy()))
+    Some(format!(
+        "it is attached to /dev/{}",
+        device.file_name().to_string_lossy()
+    ))
 }
 
 fn user_of_device(path: &Path) -> Option<String> {
     let name = path.file_name()?.to_str()?;
     let block = Path::new("/sys/class/block");
     let parts = entries(&block.join(name)).filter(|entry| entry.path().join("partition").exists());
-    let mut names: BTreeSet<String> = parts.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    let mut names: BTreeSet<String> = parts
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect();
     names.insert(name.to_owned());
     let is_it = |source: &str| {
-        let source = Path::new(source).canonicalize().ok().filter(|source| source.starts_with("/dev"));
-        source.is_some_and(|source| source.file_name().and_then(|name| name.to_str()).is_some_and(|name| names.contains(name)))
+        let source = Path::new(source)
+            .canonicalize()
+            .ok()
+            .filter(|source| source.starts_with("/dev"));
+        source.is_some_and(|source| {
+            source
+                .file_name()
+                .and_then(|name| name.to_str())
+                .is_some_and(|name| names.contains(name))
+        })
     };
-    let find = |file: &str| first_columns(file).into_iter().find(|(source, _)| is_it(source));
+    let find = |file: &str| {
+        first_columns(file)
+            .into_iter()
+            .find(|(source, _)| is_it(source))
+    };
     if let Some((source, dir)) = find("/proc/self/mounts") {
         return Some(format!("{source} is mounted at {dir}"));
     }
@@ -145,8 +198,13 @@ fn user_of_device(path: &Path) -> Option<String> {
         return Some(format!("{source} is used as swap space"));
     }
     names.iter().find_map(|name| {
-        let holder = entries(&block.join(name).join("holders")).next()?.file_name();
-        Some(format!("/dev/{name} is part of /dev/{}", holder.to_string_lossy()))
+        let holder = entries(&block.join(name).join("holders"))
+            .next()?
+            .file_name();
+        Some(format!(
+            "/dev/{name} is part of /dev/{}",
+            holder.to_string_lossy()
+        ))
     })
 }
 
@@ -160,9 +218,14 @@ fn first_columns(file: &str) -> Vec<(String, String)> {
     let text = String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()).into_owned();
     let columns = text.lines().filter_map(|line| {
         let mut columns = line.split_whitespace();
-        Some((columns.next()?.to_owned(), columns.next().unwrap_or_default().to_owned()))
+        Some((
+            columns.next()?.to_owned(),
+            columns.next().unwrap_or_default().to_owned(),
+        ))
     });
-    columns.filter(|(source, _)| source.starts_with('/')).collect()
+    columns
+        .filter(|(source, _)| source.starts_with('/'))
+        .collect()
 }
 
 /// Whether two paths lead to the same file or device.
@@ -170,7 +233,11 @@ pub fn is_same(one: &Path, other: &Path) -> bool {
     let id = |path: &Path| {
         let meta = std::fs::metadata(path).ok()?;
         // A device may have several device nodes.
-        Some(if meta.file_type().is_block_device() { (0, meta.rdev()) } else { (meta.dev(), meta.ino()) })
+        Some(if meta.file_type().is_block_device() {
+            (0, meta.rdev())
+        } else {
+            (meta.dev(), meta.ino())
+        })
     };
     one == other || id(one).is_some_and(|id_of_one| Some(id_of_one) == id(other))
 }
@@ -184,9 +251,18 @@ mod tests {
     fn formats_get_readable_descriptions() {
         let words = |text| in_words(text);
         let ext4 = "DEVNAME=/dev/sdb\nLABEL=backup\nTYPE=ext4\nUSAGE=filesystem\n";
-        assert_eq!(words(ext4).as_deref(), Some("a file system (ext4, named backup)"));
-        assert_eq!(words("PTUUID=3\nPTTYPE=gpt\n").as_deref(), Some("a partition table (gpt)"));
-        assert_eq!(words("TYPE=swap\nUSAGE=other\n").as_deref(), Some("swap space (swap)"));
+        assert_eq!(
+            words(ext4).as_deref(),
+            Some("a file system (ext4, named backup)")
+        );
+        assert_eq!(
+            words("PTUUID=3\nPTTYPE=gpt\n").as_deref(),
+            Some("a partition table (gpt)")
+        );
+        assert_eq!(
+            words("TYPE=swap\nUSAGE=other\n").as_deref(),
+            Some("swap space (swap)")
+        );
         assert_eq!(words("DEVNAME=/dev/sdb1\nPART_ENTRY_SCHEME=gpt\n"), None);
     }
 

@@ -1,8 +1,8 @@
-//! Records which label the disk at each path in the settings has, and searches for labels. Device names change, but labels do
-//! not.
+//! Records which label the disk at each path in the settings has, and searches for labels. Device
+//! names change, but labels do not.
 //!
-//! The record is in the state directory, in `disks.json`. The settings belong to the administrator, and other programs may
-//! write them.
+//! The record is in the state directory, in `disks.json`. The settings belong to the administrator,
+//! and other programs may write them.
 
 use crate::settings::write_atomically;
 use mirror::FileDevice;
@@ -24,20 +24,35 @@ const OPEN_TIME_MAX: Duration = Duration::from_secs(10);
 pub struct Labels(BTreeMap<PathBuf, [u8; 16]>);
 
 impl Labels {
-    /// Loads the record. A missing or damaged file is not an error: the daemon then finds disks only at their configured paths.
+    /// Loads the record. A missing or damaged file is not an error: the daemon then finds disks
+    /// only at their configured paths.
     pub fn load(state_dir: &Path) -> Labels {
         let text = std::fs::read(state_dir.join(FILE)).unwrap_or_default();
         let found: BTreeMap<PathBuf, String> = serde_json::from_slice(&text).unwrap_or_default();
         let uuid = |text: &str| u128::from_str_radix(text, 16).ok().map(u128::to_be_bytes);
-        Labels(found.into_iter().filter_map(|(path, text)| Some((path, uuid(&text)?))).collect())
+        Labels(
+            found
+                .into_iter()
+                .filter_map(|(path, text)| Some((path, uuid(&text)?)))
+                .collect(),
+        )
     }
 
     /// Stores the record in the state directory.
     pub fn save(&self, state_dir: &Path) -> Outcome<()> {
         let path = state_dir.join(FILE);
         let what = || format!("cannot write {}", path.display());
-        let text: BTreeMap<&PathBuf, String> = self.0.iter().map(|(path, uuid)| (path, cluster::ids::hex(uuid))).collect();
-        write_atomically(&path, &serde_json::to_vec_pretty(&text).context(what)?, 0o600).context(what)
+        let text: BTreeMap<&PathBuf, String> = self
+            .0
+            .iter()
+            .map(|(path, uuid)| (path, cluster::ids::hex(uuid)))
+            .collect();
+        write_atomically(
+            &path,
+            &serde_json::to_vec_pretty(&text).context(what)?,
+            0o600,
+        )
+        .context(what)
     }
 
     /// The identity of the disk that was last at a path.
@@ -70,30 +85,48 @@ pub(super) fn record(state_dir: &Path, path: &Path, uuid: [u8; 16]) -> Outcome<(
 
 /// The paths of this node's disks, by their identities as in reports.
 pub fn places(state_dir: &Path) -> BTreeMap<String, PathBuf> {
-    Labels::load(state_dir).0.into_iter().map(|(path, uuid)| (cluster::ids::hex(&uuid), path)).collect()
+    Labels::load(state_dir)
+        .0
+        .into_iter()
+        .map(|(path, uuid)| (cluster::ids::hex(&uuid), path))
+        .collect()
 }
 
 /// The label of a disk, even while the disk is in use. `None` if no label can be read in time.
 pub(crate) async fn read(path: &Path) -> Option<Label> {
     let device = open_soon(path, FileDevice::open_read_only).await.ok()?;
-    tokio::time::timeout(READ_TIME_MAX, read_label(&device)).await.ok()?.ok()
+    tokio::time::timeout(READ_TIME_MAX, read_label(&device))
+        .await
+        .ok()?
+        .ok()
 }
 
-/// Opens a disk on a thread of its own. A disk that hangs must delay neither the other disks nor the daemon.
-pub(crate) async fn open_soon(path: &Path, open: fn(PathBuf) -> io::Result<FileDevice>) -> io::Result<FileDevice> {
+/// Opens a disk on a thread of its own. A disk that hangs must delay neither the other disks nor
+/// the daemon.
+pub(crate) async fn open_soon(
+    path: &Path,
+    open: fn(PathBuf) -> io::Result<FileDevice>,
+) -> io::Result<FileDevice> {
     let path = path.to_path_buf();
     let opened = tokio::task::spawn_blocking(move || open(path));
     match tokio::time::timeout(OPEN_TIME_MAX, opened).await {
         Ok(opened) => opened.map_err(io::Error::other)?,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "it does not respond; check the device, then restart pulsard")),
+        Err(_) => Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "it does not respond; check the device, then restart pulsard",
+        )),
     }
 }
 
-/// Finds the block devices of this machine that have a label. A disk with several paths appears several times.
+/// Finds the block devices of this machine that have a label. A disk with several paths appears
+/// several times.
 pub(crate) async fn search(cluster: [u8; 16], uuid: [u8; 16]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for device in block_devices() {
-        if read(&device).await.is_some_and(|label| (label.cluster, label.uuid) == (cluster, uuid)) {
+        if read(&device)
+            .await
+            .is_some_and(|label| (label.cluster, label.uuid) == (cluster, uuid))
+        {
             found.push(device);
         }
     }
@@ -102,14 +135,25 @@ pub(crate) async fn search(cluster: [u8; 16], uuid: [u8; 16]) -> Vec<PathBuf> {
 
 /// All block devices that are large enough for a disk of a cluster.
 fn block_devices() -> Vec<PathBuf> {
-    let entries = std::fs::read_dir("/sys/class/block").into_iter().flatten().flatten();
+    let entries = std::fs::read_dir("/sys/class/block")
+        .into_iter()
+        .flatten()
+        .flatten();
     let large = entries.filter(|entry| {
-        let sectors = std::fs::read_to_string(entry.path().join("size")).ok().and_then(|text| text.trim().parse::<u64>().ok());
+        let sectors = std::fs::read_to_string(entry.path().join("size"))
+            .ok()
+            .and_then(|text| text.trim().parse::<u64>().ok());
         sectors.is_some_and(|sectors| sectors / 8 >= DISK_BLOCKS_MIN)
     });
     let device = |entry: std::fs::DirEntry| {
         let facts = std::fs::read_to_string(entry.path().join("uevent")).ok()?;
-        Some(Path::new("/dev").join(facts.lines().find_map(|line| line.strip_prefix("DEVNAME="))?))
+        Some(
+            Path::new("/dev").join(
+                facts
+                    .lines()
+                    .find_map(|line| line.strip_prefix("DEVNAME="))?,
+            ),
+        )
     };
     let mut all: Vec<PathBuf> = large.filter_map(device).collect();
     all.sort();
@@ -131,7 +175,10 @@ mod tests {
         let mut loaded = Labels::load(dir.path());
         assert_eq!(loaded, labels);
         loaded.keep(&[Path::new("/srv/a")]);
-        assert_eq!((loaded.of(Path::new("/dev/sdb")), loaded.has(&[7; 16])), (None, true));
+        assert_eq!(
+            (loaded.of(Path::new("/dev/sdb")), loaded.has(&[7; 16])),
+            (None, true)
+        );
         std::fs::write(dir.path().join(FILE), "rubbish").unwrap();
         assert_eq!(Labels::load(dir.path()), Labels::default());
     }

@@ -1,4 +1,5 @@
-//! The devices and files that are this node's disks: the daemon finds, checks, formats and opens them.
+//! The devices and files that are this node's disks: the daemon finds, checks, formats and opens
+//! them.
 
 mod add;
 mod adopt;

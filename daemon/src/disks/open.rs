@@ -1,4 +1,5 @@
-//! Opens this node's disks when the daemon starts. If a disk is not at its configured path, the daemon searches for its label.
+//! Opens this node's disks when the daemon starts. If a disk is not at its configured path, the
+//! daemon searches for its label.
 
 use super::labels::{self, Labels};
 use crate::settings::Settings;
@@ -12,15 +13,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long devices may take to appear if systemd starts the daemon, because then no user waits for it.
+/// How long devices may take to appear if systemd starts the daemon, because then no user waits for
+/// it.
 const AT_BOOT: Duration = Duration::from_secs(90);
-/// The same timeout if a command starts the daemon. The user is waiting, and sees which disk is missing.
+/// The same timeout if a command starts the daemon. The user is waiting, and sees which disk is
+/// missing.
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
-/// The same timeout in a restart, while programs and other nodes wait. udev opens a device for a moment after it was closed.
+/// The same timeout in a restart, while programs and other nodes wait. udev opens a device for a
+/// moment after it was closed.
 const AT_RESTART: Duration = Duration::from_secs(1);
 /// How often the daemon polls for devices.
 const POLL: Duration = Duration::from_millis(250);
-/// The daemon scans all devices only once in this many polls, because links appear shortly after their device.
+/// The daemon scans all devices only once in this many polls, because links appear shortly after
+/// their device.
 const SEARCH_EACH: u32 = 4;
 
 /// A disk with its label read.
@@ -45,10 +50,19 @@ pub(crate) struct Opened {
     pub on_disks: OnDisks,
 }
 
-/// Opens the disks. A disk that is not opened here is missing until the next start. So this waits a while: when the machine
-/// starts, devices may appear late, and other programs may open them for a moment.
-pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wait: bool) -> Opened {
-    let usual = if crate::life::is_started_by_systemd() { AT_BOOT } else { FOR_COMMANDS };
+/// Opens the disks. A disk that is not opened here is missing until the next start. So this waits a
+/// while: when the machine starts, devices may appear late, and other programs may open them for a
+/// moment.
+pub(crate) async fn open_all(
+    settings: &Settings,
+    cluster: [u8; 16],
+    programs_wait: bool,
+) -> Opened {
+    let usual = if crate::life::is_started_by_systemd() {
+        AT_BOOT
+    } else {
+        FOR_COMMANDS
+    };
     let mut patience = if programs_wait { AT_RESTART } else { usual };
     let known = Labels::load(&settings.state_dir);
     let mut labels = known.clone();
@@ -60,16 +74,26 @@ pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
             Ok((device, place)) => {
                 if place != *path {
                     let (path, place) = (path.display(), place.display());
-                    opened.moved.push(format!("disk {path} is now at {place}: its label was found there"));
+                    opened.moved.push(format!(
+                        "disk {path} is now at {place}: its label was found there"
+                    ));
                 }
-                opened.warnings.extend(weakness(&device.device).map(|text| format!("disk {} {text}", path.display())));
+                opened.warnings.extend(
+                    weakness(&device.device).map(|text| format!("disk {} {text}", path.display())),
+                );
                 labels.set(path, device.uuid);
                 found.push(device);
             }
             Err(why) => opened.unusable.push((path.display().to_string(), why)),
         }
     }
-    labels.keep(&settings.disks.iter().map(|disk| disk.path.as_path()).collect::<Vec<_>>());
+    labels.keep(
+        &settings
+            .disks
+            .iter()
+            .map(|disk| disk.path.as_path())
+            .collect::<Vec<_>>(),
+    );
     if labels != known
         && let Err(e) = labels.save(&settings.state_dir)
     {
@@ -77,12 +101,24 @@ pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
     }
     let options = settings.mirror_options();
     // The logs are replayed in parallel, because a hard disk may take a minute for its log.
-    let replays: Vec<_> =
-        found.into_iter().map(|disk| (disk.name.clone(), tokio::spawn(replay(disk, cluster, options)))).collect();
+    let replays: Vec<_> = found
+        .into_iter()
+        .map(|disk| {
+            (
+                disk.name.clone(),
+                tokio::spawn(replay(disk, cluster, options)),
+            )
+        })
+        .collect();
     for (name, replay) in replays {
         match replay.await.unwrap_or_else(|e| Err(e.to_string())) {
             Ok((device, config)) => {
-                opened.on_disks.add(device.uuid, device.disk.epoch(), device.disk.newest_mirror(), config);
+                opened.on_disks.add(
+                    device.uuid,
+                    device.disk.epoch(),
+                    device.disk.newest_mirror(),
+                    config,
+                );
                 opened.devices.push(device);
             }
             Err(why) => opened.unusable.push((name, why)),
@@ -94,27 +130,61 @@ pub(crate) async fn open_all(settings: &Settings, cluster: [u8; 16], programs_wa
 /// Describes how a disk falls short of what Pulsar expects.
 fn weakness(device: &FileDevice) -> Option<String> {
     match device.large_sectors() {
-        Some(bytes) => Some(format!("has sectors of {bytes} bytes, so a power failure can damage saved data; replace it")),
-        None => device.is_buffered().then(|| "is buffered: its storage refuses direct I/O, which costs memory and speed".into()),
+        Some(bytes) => Some(format!(
+            "has sectors of {bytes} bytes, so a power failure can damage saved data; replace it"
+        )),
+        None => device.is_buffered().then(|| {
+            "is buffered: its storage refuses direct I/O, which costs memory and speed".into()
+        }),
     }
 }
 
 /// Opens a disk, which replays its log, and reads the configuration that the disk carries.
-async fn replay(found: Found, cluster: [u8; 16], options: MirrorOptions) -> Result<(Device, Option<Config>), String> {
-    let Found { name, uuid, blocks, device } = found;
-    let config =
-        config_copy::read(&device).await.ok().flatten().map(|(_, config)| config).filter(|config| config.cluster == cluster);
-    let disk = OpenDisk::open(Arc::new(device), cluster, options).await.map_err(|e| e.to_string())?;
-    Ok((Device { name, uuid, blocks, disk }, config))
+async fn replay(
+    found: Found,
+    cluster: [u8; 16],
+    options: MirrorOptions,
+) -> Result<(Device, Option<Config>), String> {
+    let Found {
+        name,
+        uuid,
+        blocks,
+        device,
+    } = found;
+    let config = config_copy::read(&device)
+        .await
+        .ok()
+        .flatten()
+        .map(|(_, config)| config)
+        .filter(|config| config.cluster == cluster);
+    let disk = OpenDisk::open(Arc::new(device), cluster, options)
+        .await
+        .map_err(|e| e.to_string())?;
+    Ok((
+        Device {
+            name,
+            uuid,
+            blocks,
+            disk,
+        },
+        config,
+    ))
 }
 
 /// Opens a disk, and returns it with the path where it was found.
-async fn open(path: &Path, cluster: [u8; 16], known: &Labels, patience: &mut Duration) -> Result<(Found, PathBuf), String> {
+async fn open(
+    path: &Path,
+    cluster: [u8; 16],
+    known: &Labels,
+    patience: &mut Duration,
+) -> Result<(Found, PathBuf), String> {
     // The names of files do not change, so only devices are searched by label.
     let expected = known.of(path).filter(|_| !path.is_file());
     let (mut looks, mut waited) = (0, Duration::ZERO);
     loop {
-        let here = labels::read(path).await.map(|label| (label.cluster, label.uuid));
+        let here = labels::read(path)
+            .await
+            .map(|label| (label.cluster, label.uuid));
         let is_here = expected.is_none_or(|uuid| here == Some((cluster, uuid)));
         let last = patience.is_zero() || waited >= FOR_COMMANDS && path.exists();
         looks += 1;
@@ -126,7 +196,8 @@ async fn open(path: &Path, cluster: [u8; 16], known: &Labels, patience: &mut Dur
         {
             places = labels::search(cluster, uuid).await;
         }
-        // A device that is part of another one shows the same label. It is in use, so it cannot be opened.
+        // A device that is part of another one shows the same label. It is in use, so it cannot be
+        // opened.
         let mut devices = Vec::new();
         let mut failed = None;
         for place in places {
@@ -136,13 +207,23 @@ async fn open(path: &Path, cluster: [u8; 16], known: &Labels, patience: &mut Dur
             }
         }
         if devices.len() > 1 {
-            let places: Vec<String> = devices.iter().map(|(_, place)| place.display().to_string()).collect();
-            return Err(format!("{} have the same label; remove the copy", places.join(" and ")));
+            let places: Vec<String> = devices
+                .iter()
+                .map(|(_, place)| place.display().to_string())
+                .collect();
+            return Err(format!(
+                "{} have the same label; remove the copy",
+                places.join(" and ")
+            ));
         }
         if let Some((device, place)) = devices.pop() {
-            return check_label(path, device, cluster).await.map(|device| (device, place));
+            return check_label(path, device, cluster)
+                .await
+                .map(|device| (device, place));
         }
-        let may_come = failed.as_ref().is_none_or(|e| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy));
+        let may_come = failed
+            .as_ref()
+            .is_none_or(|e| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy));
         if last || !may_come {
             return match failed {
                 Some(e) => Err(e.to_string()),
@@ -155,11 +236,19 @@ async fn open(path: &Path, cluster: [u8; 16], known: &Labels, patience: &mut Dur
     }
 }
 
-/// Opens the disk that is now at another disk's path, if it belongs to the cluster and is no other known disk of this node.
-async fn open_other(path: &Path, cluster: [u8; 16], known: &Labels) -> Result<(Found, PathBuf), String> {
-    let gone = |what: &str| format!("{what}, and no device of this machine has the label of this disk");
+/// Opens the disk that is now at another disk's path, if it belongs to the cluster and is no other
+/// known disk of this node.
+async fn open_other(
+    path: &Path,
+    cluster: [u8; 16],
+    known: &Labels,
+) -> Result<(Found, PathBuf), String> {
+    let gone =
+        |what: &str| format!("{what}, and no device of this machine has the label of this disk");
     let device = FileDevice::open(path).map_err(|e| gone(&e.to_string()))?;
-    let device = check_label(path, device, cluster).await.map_err(|_| gone("another disk is at this path"))?;
+    let device = check_label(path, device, cluster)
+        .await
+        .map_err(|_| gone("another disk is at this path"))?;
     if known.has(&device.uuid) {
         return Err(gone("another disk of this node is at this path"));
     }
@@ -173,5 +262,10 @@ async fn check_label(path: &Path, device: FileDevice, cluster: [u8; 16]) -> Resu
         return Err("it belongs to another cluster".into());
     }
     let name = path.display().to_string();
-    Ok(Found { name, uuid: label.uuid, blocks: label.geometry.data_blocks, device })
+    Ok(Found {
+        name,
+        uuid: label.uuid,
+        blocks: label.geometry.data_blocks,
+        device,
+    })
 }

@@ -1,6 +1,6 @@
-//! Prepares a disk for the cluster, in two steps. `check` changes nothing on it, and [`Candidate::label`] formats it. Between
-//! the two, the command does everything that may still be refused. The disk stays open, so that no other program takes it
-//! meanwhile.
+//! Prepares a disk for the cluster, in two steps. `check` changes nothing on it, and
+//! [`Candidate::label`] formats it. Between the two, the command does everything that may still be
+//! refused. The disk stays open, so that no other program takes it meanwhile.
 
 use super::contents::{self, Contents};
 use bytes::Bytes;
@@ -18,7 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long a device may be in use before it is refused. udev and others open each new device for a moment.
+/// How long a device may be in use before it is refused. udev and others open each new device for a
+/// moment.
 const BUSY_TIME_MAX: Duration = Duration::from_secs(3);
 /// The delay between attempts to open a busy device.
 const BUSY_POLL: Duration = Duration::from_millis(100);
@@ -49,7 +50,8 @@ pub enum Verdict {
     Never(String),
 }
 
-/// A disk that passed the checks and is still unchanged. Dropping it removes a newly created file, unless the caller keeps it.
+/// A disk that passed the checks and is still unchanged. Dropping it removes a newly created file,
+/// unless the caller keeps it.
 pub struct Candidate {
     /// A path that is stable across reboots.
     pub path: PathBuf,
@@ -76,13 +78,22 @@ impl Drop for Made {
 ///
 /// # Errors
 /// If it is missing, in use, too small, or holds something that must not be lost.
-pub async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdict) -> Outcome<Candidate> {
+pub async fn check(
+    wanted: &Wanted,
+    tell: &Tell,
+    judge: impl Fn(&Label) -> Verdict,
+) -> Outcome<Candidate> {
     let path = &wanted.path;
     let what = || format!("disk {}", path.display());
     let refuse = |why: String| Err(Failure::new(format!("{}: {why}", what())));
     let made = match (std::fs::metadata(path), wanted.size) {
         (Err(e), Some(size)) if e.kind() == ErrorKind::NotFound => {
-            let (made, path, sparse, tell) = (Made(Some(path.clone())), path.clone(), wanted.sparse, tell.clone());
+            let (made, path, sparse, tell) = (
+                Made(Some(path.clone())),
+                path.clone(),
+                wanted.sparse,
+                tell.clone(),
+            );
             let work = tokio::task::spawn_blocking(move || make_file(&path, size, sparse, &tell));
             work.await.context(what)?.context(what)?;
             made
@@ -90,23 +101,32 @@ pub async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdi
         (Err(e), None) if e.kind() == ErrorKind::NotFound => return refuse(not_there(path)),
         (Err(e), _) => return Err(e).context(what),
         (Ok(meta), _) if meta.is_file() && meta.len() == 0 => {
-            return refuse(format!("the file is empty; remove it, and give a size, such as {}:100G", path.display()));
+            return refuse(format!(
+                "the file is empty; remove it, and give a size, such as {}:100G",
+                path.display()
+            ));
         }
         (Ok(meta), None) if meta.is_file() || meta.file_type().is_block_device() => Made(None),
         (Ok(_), None) => return refuse("it is neither a device nor a file".into()),
         (Ok(meta), Some(size)) if meta.is_file() && meta.len() == whole(size) => Made(None),
         (Ok(meta), Some(_)) if meta.is_file() => {
-            return refuse(format!("it already exists and has {}; omit the size, or name another file", human(meta.len())));
+            return refuse(format!(
+                "it already exists and has {}; omit the size, or name another file",
+                human(meta.len())
+            ));
         }
         (Ok(_), Some(_)) => return refuse("only a new file takes a size; omit it".into()),
     };
     let device = Arc::new(open(path).await?);
     if let Some(bytes) = device.large_sectors() {
         return refuse(format!(
-            "its sectors have {bytes} bytes, so a torn write could damage other blocks; use a device with sectors of up to 4 KiB"
+            "its sectors have {bytes} bytes, so a torn write could damage other blocks; use a \
+             device with sectors of up to 4 KiB"
         ));
     }
-    let Some(geometry) = usable(device.blocks()) else { return refuse(too_small(device.blocks() * BLOCK_SIZE as u64)) };
+    let Some(geometry) = usable(device.blocks()) else {
+        return refuse(too_small(device.blocks() * BLOCK_SIZE as u64));
+    };
     if made.0.is_none() {
         let holds = match contents::look(path, &device).await? {
             Contents::Free => None,
@@ -118,15 +138,23 @@ pub async fn check(wanted: &Wanted, tell: &Tell, judge: impl Fn(&Label) -> Verdi
             },
         };
         if let Some(text) = holds.filter(|_| !wanted.overwrite) {
-            return refuse(format!("it holds {text}. To erase that and use the disk, add --overwrite"));
+            return refuse(format!(
+                "it holds {text}. To erase that and use the disk, add --overwrite"
+            ));
         }
         if path.is_file() && !wanted.sparse {
             let file = OpenOptions::new().write(true).open(path).context(what)?;
-            // The space is not filled with zeros here, because the file may hold data and the command may still fail.
+            // The space is not filled with zeros here, because the file may hold data and the
+            // command may still fail.
             reserve(&file, path, device.blocks() * BLOCK_SIZE as u64).context(what)?;
         }
     }
-    Ok(Candidate { path: stable_name(path), device, geometry, made })
+    Ok(Candidate {
+        path: stable_name(path),
+        device,
+        geometry,
+        made,
+    })
 }
 
 /// The layout of a disk, if it has space for data.
@@ -136,11 +164,18 @@ fn usable(blocks: u64) -> Option<Geometry> {
 
 /// The size of the smallest disk that has space for data.
 fn least() -> u64 {
-    (1..1024).map(|mib| mib << 20).find(|bytes| usable(bytes / BLOCK_SIZE as u64).is_some()).unwrap_or(0)
+    (1..1024)
+        .map(|mib| mib << 20)
+        .find(|bytes| usable(bytes / BLOCK_SIZE as u64).is_some())
+        .unwrap_or(0)
 }
 
 fn too_small(bytes: u64) -> String {
-    format!("{} is too small; a disk needs at least {}", human(bytes), human(least()))
+    format!(
+        "{} is too small; a disk needs at least {}",
+        human(bytes),
+        human(least())
+    )
 }
 
 fn whole(bytes: u64) -> u64 {
@@ -153,10 +188,20 @@ fn not_there(path: &Path) -> String {
     if let Some((file, size)) = text.rsplit_once(':')
         && size.trim_start().starts_with(|c: char| c.is_ascii_digit())
     {
-        return format!("there is no such file, and '{size}' is not a size; to make a file, write {file}:100G, for example");
+        return format!(
+            "there is no such file, and '{size}' is not a size; to make a file, write \
+             {file}:100G, for example"
+        );
     }
-    if let Some(size) = path.file_name().and_then(|name| name.to_str()).filter(|name| name.parse::<Size>().is_ok()) {
-        return format!("there is no such file; to make one of that size, write /srv/pulsar.img:{size}, for example");
+    if let Some(size) = path
+        .file_name()
+        .and_then(|name| name.to_str())
+        .filter(|name| name.parse::<Size>().is_ok())
+    {
+        return format!(
+            "there is no such file; to make one of that size, write /srv/pulsar.img:{size}, for \
+             example"
+        );
     }
     if path.starts_with("/dev") {
         return "there is no such device; 'lsblk' lists the devices of this machine".into();
@@ -174,7 +219,9 @@ pub async fn open(path: &Path) -> Outcome<FileDevice> {
     loop {
         match FileDevice::open(path) {
             Err(e) if e.kind() == ErrorKind::ResourceBusy && waited < BUSY_TIME_MAX => {}
-            Err(e) if e.kind() == ErrorKind::ResourceBusy => return Err(in_use("another program has it open".into())),
+            Err(e) if e.kind() == ErrorKind::ResourceBusy => {
+                return Err(in_use("another program has it open".into()));
+            }
             opened => return opened.context(|| format!("disk {}", path.display())),
         }
         tokio::time::sleep(BUSY_POLL).await;
@@ -193,31 +240,49 @@ fn make_file(path: &Path, size: u64, sparse: bool, tell: &Tell) -> Result<(), St
         return Err(too_small(size));
     }
     let text = |e: io::Error| e.to_string();
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(text)?;
+    let file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(text)?;
     if sparse {
         file.set_len(size).map_err(text)?;
     } else if !reserve(&file, path, size)? {
         // The file has its full size from the start, so that a repeated command recognizes it.
-        file.set_len(size).and_then(|()| fill(&file, size, &|done| tell("reserving space", done, size))).map_err(text)?;
+        file.set_len(size)
+            .and_then(|()| fill(&file, size, &|done| tell("reserving space", done, size)))
+            .map_err(text)?;
     }
     file.sync_all().map_err(text)?;
     // The file's name must survive a power failure as well.
-    File::open(parent).and_then(|dir| dir.sync_all()).map_err(text)
+    File::open(parent)
+        .and_then(|dir| dir.sync_all())
+        .map_err(text)
 }
 
-/// Reserves the space of a file, so that no write to it can fail for lack of space. Returns false if its file system does not
-/// support preallocation.
+/// Reserves the space of a file, so that no write to it can fail for lack of space. Returns false
+/// if its file system does not support preallocation.
 fn reserve(file: &File, path: &Path, size: u64) -> Result<bool, String> {
     let failed = |e: io::Error| e.to_string();
     let has = file.metadata().map_err(failed)?.blocks() * 512;
-    let free_space = nix::sys::statvfs::statvfs(path.parent().unwrap_or(Path::new("/"))).map_err(|e| failed(e.into()))?;
-    #[allow(clippy::useless_conversion, reason = "the types differ between machines")]
-    let free = u64::from(free_space.blocks_available()).saturating_mul(free_space.fragment_size().into());
+    let free_space = nix::sys::statvfs::statvfs(path.parent().unwrap_or(Path::new("/")))
+        .map_err(|e| failed(e.into()))?;
+    #[allow(
+        clippy::useless_conversion,
+        reason = "the types differ between machines"
+    )]
+    let free =
+        u64::from(free_space.blocks_available()).saturating_mul(free_space.fragment_size().into());
     let no_space = || {
         let (free, need) = (human(free), human(size.saturating_sub(has)));
-        format!("its file system has {free} free, but the file needs {need}; choose a smaller size, or add --sparse")
+        format!(
+            "its file system has {free} free, but the file needs {need}; choose a smaller size, \
+             or add --sparse"
+        )
     };
-    // The check comes first, so that other programs on that file system do not run out of space meanwhile.
+    // The check comes first, so that other programs on that file system do not run out of space
+    // meanwhile.
     if free < size.saturating_sub(has) {
         return Err(no_space());
     }
@@ -253,13 +318,29 @@ fn stable_name(path: &Path) -> PathBuf {
 
 fn stable_name_in(names: &Path, path: &Path) -> PathBuf {
     // Keep a link that the user chose.
-    let Some(device) = path.canonicalize().ok().filter(|device| device == path && !path.is_file()) else { return path.into() };
-    let links = std::fs::read_dir(names).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let Some(device) = path
+        .canonicalize()
+        .ok()
+        .filter(|device| device == path && !path.is_file())
+    else {
+        return path.into();
+    };
+    let links = std::fs::read_dir(names)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
     // Some links are named after the disk's contents, which are about to change.
-    let lasting =
-        links.filter(|name| !name.starts_with("lvm-pv-uuid-") && names.join(name).canonicalize().is_ok_and(|d| d == device));
+    let lasting = links.filter(|name| {
+        !name.starts_with("lvm-pv-uuid-")
+            && names.join(name).canonicalize().is_ok_and(|d| d == device)
+    });
     // People recognize a model and serial number more easily than a plain number.
-    let is_number = |name: &str| ["wwn-", "nvme-eui.", "nvme-uuid.", "dm-uuid-", "md-uuid-"].iter().any(|n| name.starts_with(n));
+    let is_number = |name: &str| {
+        ["wwn-", "nvme-eui.", "nvme-uuid.", "dm-uuid-", "md-uuid-"]
+            .iter()
+            .any(|n| name.starts_with(n))
+    };
     let best = lasting.min_by_key(|name| (is_number(name), name.len(), name.clone()));
     best.map_or_else(|| path.into(), |name| names.join(name))
 }
@@ -271,7 +352,11 @@ fn size_of(geometry: &Geometry) -> String {
         return bytes(size);
     }
     let advice = "to use the rest, divide the disk into partitions of up to 512 TiB";
-    format!("{}, of which only {} are used; {advice}", bytes(size), bytes(used))
+    format!(
+        "{}, of which only {} are used; {advice}",
+        bytes(size),
+        bytes(used)
+    )
 }
 
 impl Candidate {
@@ -285,11 +370,20 @@ impl Candidate {
         let what = || format!("disk {}", self.path.display());
         if self.made.0.is_none() {
             let path = self.device.path().to_path_buf();
-            tokio::task::spawn_blocking(move || contents::clear_end(&path)).await.context(what)?.context(what)?;
+            tokio::task::spawn_blocking(move || contents::clear_end(&path))
+                .await
+                .context(what)?
+                .context(what)?;
         }
-        let measured =
-            Measured { device: self.device.clone(), geometry: self.geometry, done: AtomicU64::new(0), tell: tell.clone() };
-        mirror::format_disk(&measured, cluster, uuid).await.context(what)?;
+        let measured = Measured {
+            device: self.device.clone(),
+            geometry: self.geometry,
+            done: AtomicU64::new(0),
+            tell: tell.clone(),
+        };
+        mirror::format_disk(&measured, cluster, uuid)
+            .await
+            .context(what)?;
         Ok(())
     }
 
@@ -317,7 +411,11 @@ struct Measured {
 impl Measured {
     fn add(&self, blocks: u64) {
         let done = self.done.fetch_add(blocks, Ordering::Relaxed) + blocks;
-        (self.tell)("preparing the disk", done.min(self.geometry.data_start), self.geometry.data_start);
+        (self.tell)(
+            "preparing the disk",
+            done.min(self.geometry.data_start),
+            self.geometry.data_start,
+        );
     }
 }
 
@@ -358,9 +456,14 @@ mod tests {
 
     #[test]
     fn unused_space_of_large_disks_is_reported() {
-        let size = |tib: u64| size_of(&Geometry::for_disk((tib << 40) / BLOCK_SIZE as u64).unwrap());
+        let size =
+            |tib: u64| size_of(&Geometry::for_disk((tib << 40) / BLOCK_SIZE as u64).unwrap());
         assert_eq!(size(20), "20.0 TiB");
-        assert!(size(600).starts_with("600 TiB, of which only 520 TiB are used; to use the rest"), "{}", size(600));
+        assert!(
+            size(600).starts_with("600 TiB, of which only 520 TiB are used; to use the rest"),
+            "{}",
+            size(600)
+        );
     }
 
     #[test]
@@ -372,7 +475,10 @@ mod tests {
             std::os::unix::fs::symlink(device, dir.path().join(name)).unwrap();
         }
         std::os::unix::fs::symlink("/dev/zero", dir.path().join("ata-1")).unwrap();
-        assert_eq!(stable_name_in(dir.path(), device), dir.path().join("ata-Disk_7"));
+        assert_eq!(
+            stable_name_in(dir.path(), device),
+            dir.path().join("ata-Disk_7")
+        );
         // Keep a link that the user chose.
         let chosen = dir.path().join("wwn-0x5");
         assert_eq!(stable_name_in(dir.path(), &chosen), chosen);
@@ -380,11 +486,23 @@ mod tests {
 
     #[tokio::test]
     async fn short_files_get_clear_errors() {
-        let (file, tell) = (tempfile::NamedTempFile::new().unwrap(), Arc::new(|_: &str, _, _| {}) as Tell);
+        let (file, tell) = (
+            tempfile::NamedTempFile::new().unwrap(),
+            Arc::new(|_: &str, _, _| {}) as Tell,
+        );
         for (len, advice) in [(0, "the file is empty"), (100, "too small")] {
             file.as_file().set_len(len).unwrap();
-            let wanted = Wanted { path: file.path().into(), size: None, overwrite: false, sparse: false };
-            let said = check(&wanted, &tell, |_| Verdict::Ask).await.err().unwrap().message;
+            let wanted = Wanted {
+                path: file.path().into(),
+                size: None,
+                overwrite: false,
+                sparse: false,
+            };
+            let said = check(&wanted, &tell, |_| Verdict::Ask)
+                .await
+                .err()
+                .unwrap()
+                .message;
             assert!(said.contains(advice), "{said}");
         }
     }
@@ -394,20 +512,33 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let tell: Tell = Arc::new(|_, _, _| {});
         let check = async |name: &str, size| {
-            let wanted = Wanted { path: dir.path().join(name), size, overwrite: false, sparse: false };
+            let wanted = Wanted {
+                path: dir.path().join(name),
+                size,
+                overwrite: false,
+                sparse: false,
+            };
             check(&wanted, &tell, |_| Verdict::Ask).await
         };
-        let said = |checked: Outcome<Candidate>| checked.err().map(|e| e.message).unwrap_or_default();
+        let said =
+            |checked: Outcome<Candidate>| checked.err().map(|e| e.message).unwrap_or_default();
         assert!(said(check("large", Some(1 << 50)).await).contains("free"));
         assert!(said(check("small", Some(1 << 20)).await).contains("too small"));
         drop(check("dropped", Some(least())).await.unwrap());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         let kept = check("kept", Some(least())).await.unwrap();
-        assert_eq!(std::fs::metadata(&kept.path).unwrap().blocks() * 512, least(), "its space is reserved");
+        assert_eq!(
+            std::fs::metadata(&kept.path).unwrap().blocks() * 512,
+            least(),
+            "its space is reserved"
+        );
         drop(kept.keep());
         // A repeated command finds the file that it has created.
         drop(check("kept", Some(least())).await.unwrap());
-        let file = OpenOptions::new().write(true).open(dir.path().join("kept")).unwrap();
+        let file = OpenOptions::new()
+            .write(true)
+            .open(dir.path().join("kept"))
+            .unwrap();
         file.write_all_at(b"letters", 0).unwrap();
         assert!(said(check("kept", None).await).contains("--overwrite"));
     }

@@ -1,4 +1,5 @@
-//! Starts the parts of the daemon in their order: the state directory, the disks, the cluster, the node, and then the mounts.
+//! Starts the parts of the daemon in their order: the state directory, the disks, the cluster, the
+//! node, and then the mounts.
 
 use super::{Daemon, POLL, Signals, is_started_by_systemd};
 use crate::address::has_address;
@@ -31,7 +32,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-/// How long this machine's address may be missing if a command starts the daemon. Its user then sees the error.
+/// How long this machine's address may be missing if a command starts the daemon. Its user then
+/// sees the error.
 const FOR_COMMANDS: Duration = Duration::from_secs(5);
 
 /// The mounts and services that the previous daemon has left.
@@ -51,10 +53,19 @@ pub(super) async fn start(
     inherited: io::Result<Inherited>,
     signals: &mut Signals,
 ) -> Outcome<Option<Daemon>> {
-    let failed_handover = inherited.as_ref().err().map(|e| format!("cannot take over the previous daemon's mounts: {e}"));
-    let Inherited { locks, opens, mounts: handed, sockets } = inherited.unwrap_or_default();
+    let failed_handover = inherited
+        .as_ref()
+        .err()
+        .map(|e| format!("cannot take over the previous daemon's mounts: {e}"));
+    let Inherited {
+        locks,
+        opens,
+        mounts: handed,
+        sockets,
+    } = inherited.unwrap_or_default();
     // The lock of the state directory keeps a second daemon out.
-    let state = state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
+    let state =
+        state::open(&settings.state_dir).context(|| "cannot use the state directory".into())?;
     write_pid(&settings);
     let (fd_keepers, listen) = (FdKeepers::of(&settings), settings.address()?);
     let (held, opened) = tokio::select! {
@@ -62,14 +73,19 @@ pub(super) async fn start(
         _ = signals.terminate.recv() => return Ok(None),
         _ = signals.interrupt.recv() => return Ok(None),
         opened = async {
-            // This wait can be endless, and `hold_s` counts only until the daemon has found the descriptor keepers.
+            // This wait can be endless, and `hold_s` counts only until the daemon has found the
+            // descriptor keepers.
             wait_for_address(listen, fd_keepers.exist()).await?;
             let held = tokio::task::block_in_place(|| Held::find(&fd_keepers, &handed));
             let opened = open_all(&settings, state.identity.cluster, !handed.is_empty() || !held.is_empty()).await;
             Outcome::Ok((held, opened))
         } => opened?,
     };
-    let open_files = opens.values().flat_map(Opens::objects).chain(held.iter().flat_map(Held::open_files)).collect();
+    let open_files = opens
+        .values()
+        .flat_map(Opens::objects)
+        .chain(held.iter().flat_map(Held::open_files))
+        .collect();
     let left = Left {
         handed,
         held,
@@ -78,25 +94,59 @@ pub(super) async fn start(
         had_resource_groups: services::has_resource_groups(&locks),
     };
     let running = join_cluster(state, &settings, listen, &opened).await?;
-    let node = start_node(config, &settings, commit, &running, opened, (locks, open_files), &left.held).await?;
+    let node = start_node(
+        config,
+        &settings,
+        commit,
+        &running,
+        opened,
+        (locks, open_files),
+        &left.held,
+    )
+    .await?;
     keep_up(&node, &settings, &running);
     let mounts = Mounts::new(node.clone(), &settings, fd_keepers);
-    let commands = commands(&node, mounts, config, &settings, &running, listen.ip(), sockets);
+    let commands = commands(
+        &node,
+        mounts,
+        config,
+        &settings,
+        &running,
+        listen.ip(),
+        sockets,
+    );
     run_hooks(&commands, &running);
     let (server, stopped) = (Server::bind(&settings.control)?, commands.stop.subscribe());
     monitor::start(&commands, &settings);
-    node.events().add(Kind::Daemon, false, format!("pulsard started, version {} (commit {commit})", env!("CARGO_PKG_VERSION")));
-    // From now on the daemon accepts mount requests. If systemd started the daemon, it waits for this message.
+    node.events().add(
+        Kind::Daemon,
+        false,
+        format!(
+            "pulsard started, version {} (commit {commit})",
+            env!("CARGO_PKG_VERSION")
+        ),
+    );
+    // From now on the daemon accepts mount requests. If systemd started the daemon, it waits for
+    // this message.
     if let Err(e) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!("cannot tell systemd that pulsard is ready: {e}");
     }
-    failed_handover.into_iter().for_each(|text| commands.mounts.note_failed_handover(text));
+    failed_handover
+        .into_iter()
+        .for_each(|text| commands.mounts.note_failed_handover(text));
     let restore = restore(&commands, &settings, left);
     node.spawn(commands.clone().follow_leavers());
     node.spawn(commands.clone().follow_replicas());
     node.spawn(commands.clone().follow_volumes());
     node.spawn(commands.clone().keep_driver());
-    Ok(Some(Daemon { server, commands, running, settings, stopped, restore }))
+    Ok(Some(Daemon {
+        server,
+        commands,
+        running,
+        settings,
+        stopped,
+        restore,
+    }))
 }
 
 fn write_pid(settings: &Settings) {
@@ -108,18 +158,29 @@ fn write_pid(settings: &Settings) {
     }
 }
 
-/// Waits until this machine has the address to listen on. After a power failure, machines start before the network switches
-/// between them, and have no address until the switches run. With `has_fd_keepers`, the daemon gives up in any case. The
-/// descriptor keepers then limit the time that programs wait, and systemd starts the next daemon, which reads the settings again.
+/// Waits until this machine has the address to listen on. After a power failure, machines start
+/// before the network switches between them, and have no address until the switches run. With
+/// `has_fd_keepers`, the daemon gives up in any case. The descriptor keepers then limit the time
+/// that programs wait, and systemd starts the next daemon, which reads the settings again.
 async fn wait_for_address(listen: SocketAddr, has_fd_keepers: bool) -> Outcome<()> {
-    let patience = if is_started_by_systemd() && !has_fd_keepers { None } else { Some(FOR_COMMANDS) };
+    let patience = if is_started_by_systemd() && !has_fd_keepers {
+        None
+    } else {
+        Some(FOR_COMMANDS)
+    };
     let mut waited = Duration::ZERO;
     while !has_address(listen.ip()) {
         if waited.is_zero() {
-            tracing::warn!("this machine does not have the address {} yet: waiting for it", listen.ip());
+            tracing::warn!(
+                "this machine does not have the address {} yet: waiting for it",
+                listen.ip()
+            );
         }
         if patience.is_some_and(|patience| waited >= patience) {
-            bail!("listen = \"{listen}\": this machine has no such address; 'ip address' lists its addresses");
+            bail!(
+                "listen = \"{listen}\": this machine has no such address; 'ip address' lists its \
+                 addresses"
+            );
         }
         tokio::time::sleep(POLL).await;
         waited += POLL;
@@ -127,11 +188,22 @@ async fn wait_for_address(listen: SocketAddr, has_fd_keepers: bool) -> Outcome<(
     Ok(())
 }
 
-/// This comes after the disks are open and their logs replayed, so that no node waits for this node's copies before it has them.
-async fn join_cluster(state: StateDir, settings: &Settings, listen: SocketAddr, opened: &Opened) -> Outcome<Arc<Running>> {
-    let state =
-        state.check_memory(&settings.state_dir, opened.on_disks.clone()).context(|| "cannot use the state directory".into())?;
-    Ok(Arc::new(launch::launch(state, listen, Some(listen.to_string())).await.context(|| "cannot start".into())?))
+/// This comes after the disks are open and their logs replayed, so that no node waits for this
+/// node's copies before it has them.
+async fn join_cluster(
+    state: StateDir,
+    settings: &Settings,
+    listen: SocketAddr,
+    opened: &Opened,
+) -> Outcome<Arc<Running>> {
+    let state = state
+        .check_memory(&settings.state_dir, opened.on_disks.clone())
+        .context(|| "cannot use the state directory".into())?;
+    Ok(Arc::new(
+        launch::launch(state, listen, Some(listen.to_string()))
+            .await
+            .context(|| "cannot start".into())?,
+    ))
 }
 
 /// Starts the node, and tells it what the start has found.
@@ -145,12 +217,20 @@ async fn start_node(
     held: &[Held],
 ) -> Outcome<Arc<Node>> {
     let cluster = Arc::downgrade(&running.cluster);
-    let deciders = Arc::new(move || cluster.upgrade().map(|cluster| (cluster.leader(), cluster.quorums())).unwrap_or_default());
+    let deciders = Arc::new(move || {
+        cluster
+            .upgrade()
+            .map(|cluster| (cluster.leader(), cluster.quorums()))
+            .unwrap_or_default()
+    });
     let node = Node::start(Parts {
         cluster: running.cluster.clone(),
         deciders,
         devices: opened.devices,
-        host: Arc::new(Machine { state_dir: settings.state_dir.clone(), commit }),
+        host: Arc::new(Machine {
+            state_dir: settings.state_dir.clone(),
+            commit,
+        }),
         mirror_options: settings.mirror_options(),
         sld_options: node::cache_of(settings.cache_bytes()),
         between: Box::new(()),
@@ -158,14 +238,23 @@ async fn start_node(
     })
     .await?;
     let _ = node.name.set(running.identity.name.clone());
-    loss_notes::hand_to(&node, settings, &running.identity.name, held.iter().filter_map(Held::loss).collect()).await;
+    loss_notes::hand_to(
+        &node,
+        settings,
+        &running.identity.name,
+        held.iter().filter_map(Held::loss).collect(),
+    )
+    .await;
     for (path, why) in opened.unusable {
         node.disk_failed(path, why);
     }
     for text in opened.moved {
         node.events().add(Kind::Daemon, false, text);
     }
-    for text in warnings::find(config, settings).into_iter().chain(opened.warnings) {
+    for text in warnings::find(config, settings)
+        .into_iter()
+        .chain(opened.warnings)
+    {
         node.events().add(Kind::Daemon, true, text);
     }
     Ok(node)
@@ -173,17 +262,31 @@ async fn start_node(
 
 /// Starts the node's tasks in the background.
 fn keep_up(node: &Arc<Node>, settings: &Settings, running: &Running) {
-    node.keep_up(Upkeep { scrub_days: settings.scrub_days, collect_after: Duration::from_secs(settings.gc_after_s.into()) });
-    node.spawn(follow_space(Arc::downgrade(node), running.lacks_space.clone()));
+    node.keep_up(Upkeep {
+        scrub_days: settings.scrub_days,
+        collect_after: Duration::from_secs(settings.gc_after_s.into()),
+    });
+    node.spawn(follow_space(
+        Arc::downgrade(node),
+        running.lacks_space.clone(),
+    ));
 }
 
 fn run_hooks(commands: &Commands, running: &Running) {
-    let (log, directory) = (commands.node.events().clone(), hooks::directory(&commands.config));
-    let (cluster, name) = (running.identity.cluster_name.clone(), running.identity.name.clone());
+    let (log, directory) = (
+        commands.node.events().clone(),
+        hooks::directory(&commands.config),
+    );
+    let (cluster, name) = (
+        running.identity.cluster_name.clone(),
+        running.identity.name.clone(),
+    );
     let services = Arc::downgrade(&commands.services);
     commands.node.spawn(async move {
         hooks::follow(&log, &directory, &cluster, &name, |event| {
-            if let (Kind::ServiceStarted, Some(service), Some(services)) = (event.kind, &event.service, services.upgrade()) {
+            if let (Kind::ServiceStarted, Some(service), Some(services)) =
+                (event.kind, &event.service, services.upgrade())
+            {
                 services.hooks_ended(service);
             }
         })
@@ -199,7 +302,8 @@ async fn follow_space(node: Weak<Node>, mut lacks_space: cluster::watch::Receive
     }
 }
 
-/// Adds the services to the node and its mounts. `sockets` are those of the previous daemon's stores.
+/// Adds the services to the node and its mounts. `sockets` are those of the previous daemon's
+/// stores.
 fn commands(
     node: &Arc<Node>,
     mounts: Arc<Mounts>,
@@ -210,9 +314,19 @@ fn commands(
     sockets: Named,
 ) -> Arc<Commands> {
     let listed = Arc::downgrade(&mounts);
-    node.set_mounted(move || listed.upgrade().map(|mounts| mounts.list()).unwrap_or_default());
+    node.set_mounted(move || {
+        listed
+            .upgrade()
+            .map(|mounts| mounts.list())
+            .unwrap_or_default()
+    });
     let machine = consent::machine(node, &mounts, settings, address, is_started_by_systemd());
-    machine.listeners.inherit(sockets.into_iter().filter(|_| !settings.allow.is_empty()).collect());
+    machine.listeners.inherit(
+        sockets
+            .into_iter()
+            .filter(|_| !settings.allow.is_empty())
+            .collect(),
+    );
     Arc::new(Commands {
         node: node.clone(),
         mounts,
@@ -229,7 +343,13 @@ fn commands(
 fn join_tokens(running: Arc<Running>) -> JoinTokens {
     Arc::new(move |valid, uses| {
         let running = running.clone();
-        Box::pin(async move { Ok(running.token(valid, uses).await.context(|| "cannot create a join token".into())?.print()) })
+        Box::pin(async move {
+            Ok(running
+                .token(valid, uses)
+                .await
+                .context(|| "cannot create a join token".into())?
+                .print())
+        })
     })
 }
 
@@ -237,11 +357,25 @@ fn join_tokens(running: Arc<Running>) -> JoinTokens {
 fn restore(
     commands: &Commands,
     settings: &Settings,
-    Left { handed, held, opens, had_locks, had_resource_groups }: Left,
+    Left {
+        handed,
+        held,
+        opens,
+        had_locks,
+        had_resource_groups,
+    }: Left,
 ) -> AbortHandle {
-    let (mounts, services, calls) = (commands.mounts.clone(), commands.services.clone(), commands.node.sld().calls().clone());
+    let (mounts, services, calls) = (
+        commands.mounts.clone(),
+        commands.services.clone(),
+        commands.node.sld().calls().clone(),
+    );
     mounts.note_fd_keepers(&handed, &held);
-    let restarts = units::restart_blocked(settings.clone(), mounts.blocklist.clone(), commands.node.events().clone());
+    let restarts = units::restart_blocked(
+        settings.clone(),
+        mounts.blocklist.clone(),
+        commands.node.events().clone(),
+    );
     let task = tokio::spawn(async move {
         // Programs wait in the kernel meanwhile, where nothing else can see them.
         let restoring = Box::pin(async {

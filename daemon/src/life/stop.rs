@@ -1,4 +1,5 @@
-//! Stops the parts of the daemon in their order, within a limited time, and reports the data that it could not write.
+//! Stops the parts of the daemon in their order, within a limited time, and reports the data that
+//! it could not write.
 
 use super::{Cause, Daemon, POLL};
 use crate::hooks;
@@ -26,8 +27,13 @@ impl Daemon {
     pub(super) async fn stop(&self, cause: Cause) -> Outcome<()> {
         let (node, mounts) = (&self.commands.node, &self.commands.mounts);
         self.restore.abort();
-        node.events().add(Kind::Daemon, false, "pulsard is stopping");
-        let began = if let Cause::FailedRestart(asked) = cause { asked } else { self.running.cluster.now() };
+        node.events()
+            .add(Kind::Daemon, false, "pulsard is stopping");
+        let began = if let Cause::FailedRestart(asked) = cause {
+            asked
+        } else {
+            self.running.cluster.now()
+        };
         self.commands.services.close().await;
         let time_left = END_TIME_MAX.saturating_sub(self.running.cluster.now().since(began));
         let written = node.written();
@@ -41,8 +47,8 @@ impl Daemon {
         let told = *node.events().newest().borrow();
         let has_lost = written.tell_lost(node).await;
         loss_notes::save_at_last(node, &self.settings).await;
-        // Until here, the descriptor keepers would have reported a crash during the last flush. After a failed start, they keep
-        // the mounts for the next daemon.
+        // Until here, the descriptor keepers would have reported a crash during the last flush.
+        // After a failed start, they keep the mounts for the next daemon.
         if !matches!(cause, Cause::Failed(_)) || mounts.leave_untouched().await.is_none() {
             mounts.fd_keepers.dismiss();
         }
@@ -50,16 +56,26 @@ impl Daemon {
             self.tell_of_loss(&node.events().since(told)).await;
         }
         if matches!(cause, Cause::Left) {
-            // The connections close after this, and only then does the cluster consider this node gone.
+            // The connections close after this, and only then does the cluster consider this node
+            // gone.
             put_aside(&self.commands.config, &self.settings)?;
         }
-        if tokio::time::timeout(LEAVE_TIME_MAX, self.running.shutdown()).await.is_err() {
-            tracing::warn!("the connections did not close in time, and pulsard stops without waiting for them");
+        if tokio::time::timeout(LEAVE_TIME_MAX, self.running.shutdown())
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "the connections did not close in time, and pulsard stops without waiting for them"
+            );
         }
         for file in pid_files(&self.settings) {
             let _ = std::fs::remove_file(file);
         }
-        if let Cause::Failed(failure) = cause { Err(failure) } else { Ok(()) }
+        if let Cause::Failed(failure) = cause {
+            Err(failure)
+        } else {
+            Ok(())
+        }
     }
 
     /// Ends the mounts, writes their data, and closes the disks.
@@ -83,9 +99,19 @@ impl Daemon {
 
     /// Gives the hooks and the other nodes a moment to hear of a loss.
     async fn tell_of_loss(&self, news: &[Event]) {
-        let (directory, identity) = (hooks::directory(&self.commands.config), &self.running.identity);
-        let hooks = hooks::tell(news, &directory, &identity.cluster_name, &identity.name, |_| {});
-        let others = async { self.running.cluster.lease_valid() && self.commands.node.share_losses().await };
+        let (directory, identity) = (
+            hooks::directory(&self.commands.config),
+            &self.running.identity,
+        );
+        let hooks = hooks::tell(
+            news,
+            &directory,
+            &identity.cluster_name,
+            &identity.name,
+            |_| {},
+        );
+        let others =
+            async { self.running.cluster.lease_valid() && self.commands.node.share_losses().await };
         let _ = tokio::time::timeout(LAST_NEWS_MAX, async { tokio::join!(hooks, others) }).await;
     }
 }
@@ -97,16 +123,25 @@ async fn is_in_majority(cluster: &dyn Cluster) {
     }
 }
 
-/// Moves the settings and the state of this node aside. It has left its cluster, and must not start again.
+/// Moves the settings and the state of this node aside. It has left its cluster, and must not start
+/// again.
 fn put_aside(config: &Path, settings: &Settings) -> Outcome<()> {
-    let state = state::put_aside(&settings.state_dir).context(|| "cannot move this node's state aside".into())?;
+    let state = state::put_aside(&settings.state_dir)
+        .context(|| "cannot move this node's state aside".into())?;
     // The machine may join another cluster, where these node ids mean other nodes.
-    let _ = std::fs::rename(settings.state_dir.join(RECORD_FILE), state.join(RECORD_FILE));
+    let _ = std::fs::rename(
+        settings.state_dir.join(RECORD_FILE),
+        state.join(RECORD_FILE),
+    );
     // The driver ends without this file, which can hold a token of Kubernetes.
     let _ = std::fs::remove_file(crate::volumes::Driver::of(settings).settings);
     let mut name = config.as_os_str().to_owned();
     name.push(".removed");
     std::fs::rename(config, &name).context(|| format!("cannot rename {}", config.display()))?;
-    tracing::info!("this node has left its cluster; its settings are in {}, its state in {}", name.display(), state.display());
+    tracing::info!(
+        "this node has left its cluster; its settings are in {}, its state in {}",
+        name.display(),
+        state.display()
+    );
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Renders the status and the counters in the text format of Prometheus. An unknown value has no sample.
+//! Renders the status and the counters in the text format of Prometheus. An unknown value has no
+//! sample.
 
 use super::quotas::Fullest;
 use node::report::answer::Work;
@@ -9,7 +10,18 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
 /// The upper bounds of the latency buckets, in microseconds.
-const BUCKETS: [u32; 10] = [1 << 6, 1 << 8, 1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24];
+const BUCKETS: [u32; 10] = [
+    1 << 6,
+    1 << 8,
+    1 << 10,
+    1 << 12,
+    1 << 14,
+    1 << 16,
+    1 << 18,
+    1 << 20,
+    1 << 22,
+    1 << 24,
+];
 
 type Labels<'a> = &'a [(&'a str, &'a str)];
 
@@ -25,11 +37,15 @@ struct Metric<'a> {
 impl Metrics {
     fn metric(&mut self, kind: &str, name: &'static str, help: &str) -> Metric<'_> {
         let head = || format!("# HELP pulsar_{name} {help}\n# TYPE pulsar_{name} {kind}\n");
-        Metric { name, text: self.0.entry(name).or_insert_with(head) }
+        Metric {
+            name,
+            text: self.0.entry(name).or_insert_with(head),
+        }
     }
 
     fn gauge(&mut self, name: &'static str, help: &str, labels: Labels<'_>, value: impl Into<u64>) {
-        self.metric("gauge", name, help).sample("", labels, value.into());
+        self.metric("gauge", name, help)
+            .sample("", labels, value.into());
     }
 
     fn counter(&mut self, name: &'static str, help: &str, labels: Labels<'_>, value: u64) {
@@ -39,9 +55,21 @@ impl Metrics {
 
 impl Metric<'_> {
     fn sample(&mut self, suffix: &str, labels: Labels<'_>, value: impl Display) {
-        let escape = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        let labels: Vec<String> = labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escape(text))).collect();
-        let _ = writeln!(self.text, "pulsar_{}{suffix}{{{}}} {value}", self.name, labels.join(","));
+        let escape = |text: &str| {
+            text.replace('\\', r"\\")
+                .replace('"', "\\\"")
+                .replace('\n', r"\n")
+        };
+        let labels: Vec<String> = labels
+            .iter()
+            .map(|(name, text)| format!("{name}=\"{}\"", escape(text)))
+            .collect();
+        let _ = writeln!(
+            self.text,
+            "pulsar_{}{suffix}{{{}}} {value}",
+            self.name,
+            labels.join(",")
+        );
     }
 }
 
@@ -62,74 +90,211 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         Level::Warning => 1,
         Level::Bad | Level::Unknown => 2,
     };
-    let Status { data_safe, can_lose_node, writes_accepted, .. } = status;
-    for (question, answer) in [("data_safe", data_safe), ("can_lose_node", can_lose_node), ("writes_accepted", writes_accepted)] {
-        out.gauge("health", "0 is ok, 1 a warning, 2 bad.", &[cluster, ("question", question)], number(answer.level));
+    let Status {
+        data_safe,
+        can_lose_node,
+        writes_accepted,
+        ..
+    } = status;
+    for (question, answer) in [
+        ("data_safe", data_safe),
+        ("can_lose_node", can_lose_node),
+        ("writes_accepted", writes_accepted),
+    ] {
+        out.gauge(
+            "health",
+            "0 is ok, 1 a warning, 2 bad.",
+            &[cluster, ("question", question)],
+            number(answer.level),
+        );
     }
     for (key, answer) in &status.can_lose_domain {
         let help = "Whether all nodes with one value of this label can be lost now.";
-        out.gauge("can_lose_domain", help, &[cluster, ("key", key)], answer.level == Level::Ok);
+        out.gauge(
+            "can_lose_domain",
+            help,
+            &[cluster, ("key", key)],
+            answer.level == Level::Ok,
+        );
     }
     if let Some(answer) = &status.can_heal_node {
         let help = "Whether the other nodes have room for the copies of any one node.";
         out.gauge("can_heal_node", help, &[cluster], answer.level == Level::Ok);
     }
     // The worst problem of each code comes last, and stays.
-    let problems: BTreeMap<&str, Level> = status.problems.iter().rev().map(|p| (&*p.code, p.level)).collect();
+    let problems: BTreeMap<&str, Level> = status
+        .problems
+        .iter()
+        .rev()
+        .map(|p| (&*p.code, p.level))
+        .collect();
     for (code, level) in problems {
-        out.gauge("problem", "1 is a warning, 2 bad.", &[cluster, ("code", code)], number(level));
+        out.gauge(
+            "problem",
+            "1 is a warning, 2 bad.",
+            &[cluster, ("code", code)],
+            number(level),
+        );
     }
     out.gauge("epoch", "The current epoch.", &[cluster], status.epoch);
     let left: u64 = status.resync.iter().map(|copy| copy.left_bytes).sum();
-    out.gauge("resync_left_bytes", "Bytes that resyncs must still compare, and copy if they differ.", &[cluster], left);
-    let behind = status.mirrors.iter().flat_map(|mirror| &mirror.copies).filter(|copy| copy.state != CopyState::InSync).count();
-    out.gauge("copies_behind", "Copies that are not in sync.", &[cluster], behind as u64);
+    out.gauge(
+        "resync_left_bytes",
+        "Bytes that resyncs must still compare, and copy if they differ.",
+        &[cluster],
+        left,
+    );
+    let behind = status
+        .mirrors
+        .iter()
+        .flat_map(|mirror| &mirror.copies)
+        .filter(|copy| copy.state != CopyState::InSync)
+        .count();
+    out.gauge(
+        "copies_behind",
+        "Copies that are not in sync.",
+        &[cluster],
+        behind as u64,
+    );
     for node in &status.nodes {
-        out.gauge("node_up", "Whether the node is up.", &[cluster, ("node", &node.name)], node.up);
+        out.gauge(
+            "node_up",
+            "Whether the node is up.",
+            &[cluster, ("node", &node.name)],
+            node.up,
+        );
     }
     for disk in &status.disks {
-        let labels = [cluster, ("node", &disk.node), ("disk", &format!("d{}", disk.id))];
-        out.gauge("disk_up", "Whether the cluster uses the disk.", &labels, disk.state == DiskState::Ok);
-        out.gauge("disk_size_bytes", "The size of the data area.", &labels, disk.size_bytes);
-        out.gauge("disk_allocated_bytes", "The space that file systems have taken.", &labels, disk.used_bytes);
+        let labels = [
+            cluster,
+            ("node", &disk.node),
+            ("disk", &format!("d{}", disk.id)),
+        ];
+        out.gauge(
+            "disk_up",
+            "Whether the cluster uses the disk.",
+            &labels,
+            disk.state == DiskState::Ok,
+        );
+        out.gauge(
+            "disk_size_bytes",
+            "The size of the data area.",
+            &labels,
+            disk.size_bytes,
+        );
+        out.gauge(
+            "disk_allocated_bytes",
+            "The space that file systems have taken.",
+            &labels,
+            disk.used_bytes,
+        );
     }
     for service in &status.services {
         let labels @ [_, name, _] = [cluster, ("name", &service.name), ("seat", &service.group)];
-        let own = service.partitions.is_empty().then_some((&service.group, &service.node, service.state));
-        for (group, node, state) in
-            own.into_iter().chain(service.partitions.iter().map(|part| (&part.group, &part.node, part.state)))
-        {
-            let labels = [cluster, name, ("seat", group), ("node", node.as_deref().unwrap_or_default())];
-            out.gauge("seat_up", "Whether the service is ready.", &labels, state == ServiceState::Running);
+        let own =
+            service
+                .partitions
+                .is_empty()
+                .then_some((&service.group, &service.node, service.state));
+        for (group, node, state) in own.into_iter().chain(
+            service
+                .partitions
+                .iter()
+                .map(|part| (&part.group, &part.node, part.state)),
+        ) {
+            let labels = [
+                cluster,
+                name,
+                ("seat", group),
+                ("node", node.as_deref().unwrap_or_default()),
+            ];
+            out.gauge(
+                "seat_up",
+                "Whether the service is ready.",
+                &labels,
+                state == ServiceState::Running,
+            );
         }
         if let Some(count) = service.disagreements {
-            let current = service.members.iter().filter(|member| member.state == Standing::Current).count() as u64;
-            out.gauge("troupe_members_current", "The members that have the troupe's state.", &labels, current);
-            out.counter("troupe_disagreements_total", "The calls on which members have disagreed.", &labels, count);
+            let current = service
+                .members
+                .iter()
+                .filter(|member| member.state == Standing::Current)
+                .count() as u64;
+            out.gauge(
+                "troupe_members_current",
+                "The members that have the troupe's state.",
+                &labels,
+                current,
+            );
+            out.counter(
+                "troupe_disagreements_total",
+                "The calls on which members have disagreed.",
+                &labels,
+                count,
+            );
         }
         for part in &service.partitions {
             let labels = [cluster, name, ("seat", &part.group)];
             out.gauge("kv_keys", "The keys of the partition.", &labels, part.keys);
             out.gauge("kv_bytes", "The memory of these keys.", &labels, part.bytes);
-            out.gauge("kv_max_bytes", "The memory at which the partition refuses to grow.", &labels, part.max_bytes);
+            out.gauge(
+                "kv_max_bytes",
+                "The memory at which the partition refuses to grow.",
+                &labels,
+                part.max_bytes,
+            );
         }
         let is_wanted = !matches!(service.state, ServiceState::Stopped | ServiceState::Done);
-        out.gauge("seat_wanted", "Whether the service should run.", &labels, is_wanted);
-        if let Some(at) = service.checkpoint_at.filter(|_| service.state != ServiceState::Done) {
+        out.gauge(
+            "seat_wanted",
+            "Whether the service should run.",
+            &labels,
+            is_wanted,
+        );
+        if let Some(at) = service
+            .checkpoint_at
+            .filter(|_| service.state != ServiceState::Done)
+        {
             let age = cluster::shell::clock::unix_seconds().saturating_sub(at);
-            out.gauge("checkpoint_age_seconds", "The age of the service's last durable checkpoint.", &labels, age);
+            out.gauge(
+                "checkpoint_age_seconds",
+                "The age of the service's last durable checkpoint.",
+                &labels,
+                age,
+            );
         }
-        out.counter("seat_starts_total", "The starts of the service on all nodes.", &labels, service.starts);
+        out.counter(
+            "seat_starts_total",
+            "The starts of the service on all nodes.",
+            &labels,
+            service.starts,
+        );
     }
     for volume in &status.volumes {
         let labels = [cluster, ("fs", &volume.fs), ("volume", &volume.name)];
         if let Some(used) = volume.used_bytes {
-            out.gauge("volume_used_bytes", "The space of the volume's files.", &labels, used);
+            out.gauge(
+                "volume_used_bytes",
+                "The space of the volume's files.",
+                &labels,
+                used,
+            );
         }
         if let Some(size) = volume.size_bytes {
-            out.gauge("volume_size_bytes", "The limit on that space.", &labels, size);
+            out.gauge(
+                "volume_size_bytes",
+                "The limit on that space.",
+                &labels,
+                size,
+            );
         }
-        out.gauge("volume_nodes", "The nodes that use the volume.", &labels, volume.nodes.len() as u64);
+        out.gauge(
+            "volume_nodes",
+            "The nodes that use the volume.",
+            &labels,
+            volume.nodes.len() as u64,
+        );
     }
     for fs in &status.filesystems {
         let labels = [cluster, ("fs", &fs.name)];
@@ -137,26 +302,62 @@ fn of_cluster(out: &mut Metrics, status: &Status) {
         if let Some(used) = fs.used_bytes {
             out.gauge("fs_used_bytes", "The space in use.", &labels, used);
         }
-        out.gauge("fs_snapshots", "The number of snapshots.", &labels, fs.snapshots.count);
+        out.gauge(
+            "fs_snapshots",
+            "The number of snapshots.",
+            &labels,
+            fs.snapshots.count,
+        );
         if let Some(age) = fs.snapshots.age_s {
-            out.gauge("snapshot_age_seconds", "The age of the newest snapshot.", &labels, age);
+            out.gauge(
+                "snapshot_age_seconds",
+                "The age of the newest snapshot.",
+                &labels,
+                age,
+            );
         }
         of_sites(out, labels, &fs.snapshots);
     }
 }
 
-fn of_sites(out: &mut Metrics, labels @ [cluster, fs]: [(&str, &str); 2], summary: &node::report::status::SnapshotSummary) {
-    let is_replica = summary.role.is_some_and(cluster::config::Role::is_read_only);
-    out.gauge("fs_is_replica", "Whether programs can only read it, as the copy of another site.", &labels, is_replica);
+fn of_sites(
+    out: &mut Metrics,
+    labels @ [cluster, fs]: [(&str, &str); 2],
+    summary: &node::report::status::SnapshotSummary,
+) {
+    let is_replica = summary
+        .role
+        .is_some_and(cluster::config::Role::is_read_only);
+    out.gauge(
+        "fs_is_replica",
+        "Whether programs can only read it, as the copy of another site.",
+        &labels,
+        is_replica,
+    );
     if let Some(age) = summary.received_s {
-        out.gauge("received_age_seconds", "The time since the replica has got its last whole state.", &labels, age);
+        out.gauge(
+            "received_age_seconds",
+            "The time since the replica has got its last whole state.",
+            &labels,
+            age,
+        );
     }
     for replica in &summary.replicas {
         let (target, lacks) = (("target", &*replica.target), replica.health.lacks);
-        out.gauge("replica_lag_seconds", "The age of the copy at another site.", &[cluster, fs, target], replica.lag_s);
+        out.gauge(
+            "replica_lag_seconds",
+            "The age of the copy at another site.",
+            &[cluster, fs, target],
+            replica.lag_s,
+        );
         for state in ReplicaState::ALL {
             let labels = [cluster, fs, target, ("state", state.name())];
-            out.gauge("replica_state", "Whether the copy has this state.", &labels, state == replica.health.state);
+            out.gauge(
+                "replica_state",
+                "Whether the copy has this state.",
+                &labels,
+                state == replica.health.state,
+            );
         }
         let counts = [
             ("files", lacks.files),
@@ -177,7 +378,10 @@ fn of_sites(out: &mut Metrics, labels @ [cluster, fs]: [(&str, &str); 2], summar
 
 pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {
     let mut out = Metrics::default();
-    for (fs, account) in quotas.iter().flat_map(|(fs, accounts)| accounts.iter().map(move |account| (fs, account))) {
+    for (fs, account) in quotas
+        .iter()
+        .flat_map(|(fs, accounts)| accounts.iter().map(move |account| (fs, account)))
+    {
         let (kind, id) = match account.subject {
             Subject::Root => ("directory", "/".into()),
             Subject::Directory(inode) => ("directory", inode.to_string()),
@@ -185,14 +389,39 @@ pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {
             Subject::Group(Some(gid)) => ("group", gid.to_string()),
             Subject::User(None) | Subject::Group(None) => continue,
         };
-        let labels = [("cluster", cluster), ("fs", fs), ("kind", kind), ("id", &id)];
+        let labels = [
+            ("cluster", cluster),
+            ("fs", fs),
+            ("kind", kind),
+            ("id", &id),
+        ];
         if let Some(limit) = account.limit_bytes {
-            out.gauge("quota_used_bytes", "The space that the account uses.", &labels, account.used_bytes);
-            out.gauge("quota_limit_bytes", "The limit on that space.", &labels, limit);
+            out.gauge(
+                "quota_used_bytes",
+                "The space that the account uses.",
+                &labels,
+                account.used_bytes,
+            );
+            out.gauge(
+                "quota_limit_bytes",
+                "The limit on that space.",
+                &labels,
+                limit,
+            );
         }
         if let Some(limit) = account.limit_files {
-            out.gauge("quota_used_files", "The files that the account has.", &labels, account.files);
-            out.gauge("quota_limit_files", "The limit on these files.", &labels, limit);
+            out.gauge(
+                "quota_used_files",
+                "The files that the account has.",
+                &labels,
+                account.files,
+            );
+            out.gauge(
+                "quota_limit_files",
+                "The limit on these files.",
+                &labels,
+                limit,
+            );
         }
     }
     out.0.into_values().collect()
@@ -200,30 +429,111 @@ pub(super) fn of_quotas(cluster: &str, quotas: &Fullest) -> String {
 
 fn of_node(out: &mut Metrics, status: &Status, work: &Work) {
     let me @ [cluster, node] = [("cluster", &*status.cluster), ("node", &*status.node)];
-    out.gauge("build_info", "The daemon's version.", &[cluster, node, ("version", env!("CARGO_PKG_VERSION"))], true);
-    out.gauge("in_majority", "Whether this node reaches the majority.", &me, status.current);
-    out.gauge("uptime_seconds", "The time since the daemon started.", &me, status.uptime_s);
-    out.gauge("stalled_seconds", "How long some work has made no progress; 0 below 10 s.", &me, status.stalled_s);
-    out.gauge("dirty_bytes", "Written data that is not yet on the disks.", &me, status.dirty_bytes);
-    out.gauge("cached_bytes", "Data in the block cache.", &me, status.cached_bytes);
-    for (peer, percent) in status.nodes.iter().filter_map(|peer| Some((&*peer.name, peer.loss_percent?))) {
-        let mut loss = out.metric("gauge", "path_loss_ratio", "The share of this node's packets that the peer misses.");
-        loss.sample("", &[cluster, node, ("peer", peer)], f64::from(percent) / 100.0);
+    out.gauge(
+        "build_info",
+        "The daemon's version.",
+        &[cluster, node, ("version", env!("CARGO_PKG_VERSION"))],
+        true,
+    );
+    out.gauge(
+        "in_majority",
+        "Whether this node reaches the majority.",
+        &me,
+        status.current,
+    );
+    out.gauge(
+        "uptime_seconds",
+        "The time since the daemon started.",
+        &me,
+        status.uptime_s,
+    );
+    out.gauge(
+        "stalled_seconds",
+        "How long some work has made no progress; 0 below 10 s.",
+        &me,
+        status.stalled_s,
+    );
+    out.gauge(
+        "dirty_bytes",
+        "Written data that is not yet on the disks.",
+        &me,
+        status.dirty_bytes,
+    );
+    out.gauge(
+        "cached_bytes",
+        "Data in the block cache.",
+        &me,
+        status.cached_bytes,
+    );
+    for (peer, percent) in status
+        .nodes
+        .iter()
+        .filter_map(|peer| Some((&*peer.name, peer.loss_percent?)))
+    {
+        let mut loss = out.metric(
+            "gauge",
+            "path_loss_ratio",
+            "The share of this node's packets that the peer misses.",
+        );
+        loss.sample(
+            "",
+            &[cluster, node, ("peer", peer)],
+            f64::from(percent) / 100.0,
+        );
     }
     for disk in status.disks.iter().filter(|disk| disk.node == status.node) {
-        let Some(errors) = disk.facts.errors else { continue };
-        for (kind, count) in [("read", errors.read), ("write", errors.write), ("damaged", errors.damaged)] {
-            let labels = [cluster, node, ("disk", &format!("d{}", disk.id)), ("kind", kind)];
-            out.counter("disk_errors_total", "Failed calls and damaged blocks.", &labels, count);
+        let Some(errors) = disk.facts.errors else {
+            continue;
+        };
+        for (kind, count) in [
+            ("read", errors.read),
+            ("write", errors.write),
+            ("damaged", errors.damaged),
+        ] {
+            let labels = [
+                cluster,
+                node,
+                ("disk", &format!("d{}", disk.id)),
+                ("kind", kind),
+            ];
+            out.counter(
+                "disk_errors_total",
+                "Failed calls and damaged blocks.",
+                &labels,
+                count,
+            );
         }
     }
     for meter in &work.meters {
-        let labels @ [.., layer, op] = [cluster, node, ("layer", &*meter.layer), ("op", &*meter.name)];
-        out.counter("op_bytes_total", "The data that operations have moved.", &labels, meter.bytes);
-        let mut times = out.metric("histogram", "op_duration_seconds", "The duration of operations.");
-        let buckets = BUCKETS.map(|micros| ((f64::from(micros) / 1e6).to_string(), meter.faster_than(micros)));
+        let labels @ [.., layer, op] = [
+            cluster,
+            node,
+            ("layer", &*meter.layer),
+            ("op", &*meter.name),
+        ];
+        out.counter(
+            "op_bytes_total",
+            "The data that operations have moved.",
+            &labels,
+            meter.bytes,
+        );
+        let mut times = out.metric(
+            "histogram",
+            "op_duration_seconds",
+            "The duration of operations.",
+        );
+        let buckets = BUCKETS.map(|micros| {
+            (
+                (f64::from(micros) / 1e6).to_string(),
+                meter.faster_than(micros),
+            )
+        });
         for (bound, count) in buckets.into_iter().chain([("+Inf".into(), meter.count())]) {
-            times.sample("_bucket", &[cluster, node, layer, op, ("le", &bound)], count);
+            times.sample(
+                "_bucket",
+                &[cluster, node, layer, op, ("le", &bound)],
+                count,
+            );
         }
         times.sample("_sum", &labels, meter.ended_nanos as f64 / 1e9);
         times.sample("_count", &labels, meter.count());
@@ -241,25 +551,57 @@ mod tests {
         let mut status = assess(&view(three()), &facts());
         status.nodes[1].loss_percent = Some(40);
         let text = render(&status, &Work::default());
-        assert!(text.contains(r#"node="n1",peer="n2"} 0.4"#) && !text.contains(r#"peer="n1""#), "{text}");
+        assert!(
+            text.contains(r#"node="n1",peer="n2"} 0.4"#) && !text.contains(r#"peer="n1""#),
+            "{text}"
+        );
     }
 
     #[test]
     fn each_copy_has_one_state() {
         let mut config = three();
-        let own = config.snapshots.entry(*config.filesystems.keys().next().unwrap()).or_default();
-        own.replicas.insert("b2".into(), cluster::config::Replica { every: u64::MAX, ..Default::default() });
-        own.sites.lacks.insert("b2".into(), cluster::config::Lacks { owners: 7, ..Default::default() });
+        let own = config
+            .snapshots
+            .entry(*config.filesystems.keys().next().unwrap())
+            .or_default();
+        own.replicas.insert(
+            "b2".into(),
+            cluster::config::Replica {
+                every: u64::MAX,
+                ..Default::default()
+            },
+        );
+        own.sites.lacks.insert(
+            "b2".into(),
+            cluster::config::Lacks {
+                owners: 7,
+                ..Default::default()
+            },
+        );
         let text = render(&assess(&view(config), &facts()), &Work::default());
-        let states = Vec::from_iter(text.lines().filter(|line| line.starts_with("pulsar_replica_state") && line.ends_with('1')));
-        assert!(matches!(states[..], [only] if only.contains("degraded")) && text.contains(r#"kind="owners"} 7"#), "{text}");
+        let states = Vec::from_iter(
+            text.lines()
+                .filter(|line| line.starts_with("pulsar_replica_state") && line.ends_with('1')),
+        );
+        assert!(
+            matches!(states[..], [only] if only.contains("degraded"))
+                && text.contains(r#"kind="owners"} 7"#),
+            "{text}"
+        );
     }
 
     #[test]
     fn isolated_nodes_report_only_themselves() {
-        let status = Status { cluster: "a\"\\\n".into(), current: false, ..assess(&view(three()), &facts()) };
+        let status = Status {
+            cluster: "a\"\\\n".into(),
+            current: false,
+            ..assess(&view(three()), &facts())
+        };
         let text = render(&status, &Work::default());
-        assert!(text.contains(r#"pulsar_in_majority{cluster="a\"\\\n",node="n1"} 0"#), "{text}");
+        assert!(
+            text.contains(r#"pulsar_in_majority{cluster="a\"\\\n",node="n1"} 0"#),
+            "{text}"
+        );
         assert!(!text.contains("pulsar_node_up"), "{text}");
     }
 }

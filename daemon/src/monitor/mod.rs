@@ -1,7 +1,9 @@
-//! Serves the public reports of a node: the status page, `/metrics`, and `pulsar status` and `quota list` for ordinary users.
+//! Serves the public reports of a node: the status page, `/metrics`, and `pulsar status` and
+//! `quota list` for ordinary users.
 //!
 //! Invariants:
-//! - No request changes anything, and no answer contains the name of a file that its reader could not find.
+//! - No request changes anything, and no answer contains the name of a file that its reader could
+//!   not find.
 //! - All readers share one snapshot, so their number does not change the load on the cluster.
 //! - The daemon also runs if it cannot listen.
 
@@ -74,13 +76,20 @@ struct Monitor {
 /// Serves readers until the node stops.
 pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
     let node = &commands.node;
-    let monitor = Arc::new(Monitor { commands: commands.clone(), last: Mutex::default() });
+    let monitor = Arc::new(Monitor {
+        commands: commands.clone(),
+        last: Mutex::default(),
+    });
     match Server::bind_public(&settings.control) {
         Ok(server) => {
             let monitor = monitor.clone();
             node.spawn(async move { server.run(monitor).await });
         }
-        Err(e) => node.events().add(Kind::Daemon, true, format!("only root can run 'pulsar status': {e}")),
+        Err(e) => node.events().add(
+            Kind::Daemon,
+            true,
+            format!("only root can run 'pulsar status': {e}"),
+        ),
     }
     let wanted = match &settings.http {
         None => None,
@@ -92,12 +101,14 @@ pub(super) fn start(commands: &Arc<Commands>, settings: &Settings) {
         let (address, listener) = listen(node, wanted.as_deref()).await;
         let page = format!("http://{address}/");
         node.set_page(page.clone());
-        node.events().add(Kind::Daemon, false, format!("the status page is at {page}"));
+        node.events()
+            .add(Kind::Daemon, false, format!("the status page is at {page}"));
         http::serve(listener, address.ip().is_loopback(), monitor).await;
     });
 }
 
-/// Waits until the daemon can listen. The address may be busy, or the name server may start later than this machine.
+/// Waits until the daemon can listen. The address may be busy, or the name server may start later
+/// than this machine.
 async fn listen(node: &Node, wanted: Option<&str>) -> (SocketAddr, TcpListener) {
     let mut is_told = false;
     loop {
@@ -105,7 +116,11 @@ async fn listen(node: &Node, wanted: Option<&str>) -> (SocketAddr, TcpListener) 
             Ok(bound) => return bound,
             Err(why) if !std::mem::replace(&mut is_told, true) => {
                 let at = wanted.unwrap_or("127.0.0.1");
-                node.events().add(Kind::Daemon, true, format!("cannot serve the status page at {at}: {why}"));
+                node.events().add(
+                    Kind::Daemon,
+                    true,
+                    format!("cannot serve the status page at {at}: {why}"),
+                );
             }
             Err(_) => {}
         }
@@ -116,13 +131,18 @@ async fn listen(node: &Node, wanted: Option<&str>) -> (SocketAddr, TcpListener) 
 /// Listens at the address of the setting `http`, or else at the first free default port.
 async fn bind(wanted: Option<&str>) -> Result<(SocketAddr, TcpListener), String> {
     let addresses: Vec<SocketAddr> = match wanted.map(str::to_owned) {
-        None => HTTP_PORTS.map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect(),
+        None => HTTP_PORTS
+            .map(|port| (Ipv4Addr::LOCALHOST, port).into())
+            .collect(),
         Some(text) => {
-            let resolving = tokio::task::spawn_blocking(move || address::resolve(&text, HTTP_PORTS.start));
+            let resolving =
+                tokio::task::spawn_blocking(move || address::resolve(&text, HTTP_PORTS.start));
             vec![resolving.await.map_err(|e| e.to_string())??]
         }
     };
-    let bound = TcpListener::bind(&addresses[..]).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
+    let bound = TcpListener::bind(&addresses[..])
+        .await
+        .and_then(|listener| Ok((listener.local_addr()?, listener)));
     bound.map_err(|error| format!("{error}; free the address, or change the setting 'http'"))
 }
 
@@ -130,21 +150,43 @@ impl Monitor {
     async fn snapshot(&self) -> Arc<Snapshot> {
         let node = &self.commands.node;
         let mut last = self.last.lock().await;
-        if let Some(fresh) = last.as_ref().filter(|last| node.cluster().now().since(last.taken) < SNAPSHOT_AGE_MAX) {
+        if let Some(fresh) = last
+            .as_ref()
+            .filter(|last| node.cluster().now().since(last.taken) < SNAPSHOT_AGE_MAX)
+        {
             return fresh.clone();
         }
         let scrub = timeout(SCRUB_TIME_MAX, node.scrub(TaskAction::Status));
         let (mut status, work, scrub) = tokio::join!(self.commands.status(), node.work(), scrub);
-        status.problems.iter_mut().for_each(node::report::status::Problem::hide_names);
-        let tasks = scrub.into_iter().flatten().chain([node.collector().report()]);
-        let events = node.events().since(0).into_iter().rev().filter(|event| !event.kind.is_routine());
+        status
+            .problems
+            .iter_mut()
+            .for_each(node::report::status::Problem::hide_names);
+        let tasks = scrub
+            .into_iter()
+            .flatten()
+            .chain([node.collector().report()]);
+        let events = node
+            .events()
+            .since(0)
+            .into_iter()
+            .rev()
+            .filter(|event| !event.kind.is_routine());
         let mut events: Vec<Event> = events.map(without_names).collect();
         events.dedup_by(|a, b| a.text == b.text);
         events.truncate(EVENTS_MAX);
         let snapshot = Snapshot {
             status,
-            rates: Report::new(last.as_ref().map_or(&Work::default(), |last| &last.work), &work),
-            tasks: tasks.map(|task| TaskReport { lines: Vec::new(), ..task }).collect(),
+            rates: Report::new(
+                last.as_ref().map_or(&Work::default(), |last| &last.work),
+                &work,
+            ),
+            tasks: tasks
+                .map(|task| TaskReport {
+                    lines: Vec::new(),
+                    ..task
+                })
+                .collect(),
             events,
             work,
             taken: node.cluster().now(),
@@ -152,10 +194,18 @@ impl Monitor {
         last.insert(Arc::new(snapshot)).clone()
     }
 
-    /// `pulsar status` waits only for the quotas of volumes, so the others are no part of the snapshot.
+    /// `pulsar status` waits only for the quotas of volumes, so the others are no part of the
+    /// snapshot.
     async fn with_quotas(&self) -> (Arc<Snapshot>, Fullest) {
-        let (snapshot, quotas) = tokio::join!(self.snapshot(), self.commands.quotas.fullest(&self.commands.node));
-        let quotas = if snapshot.status.current { quotas } else { Fullest::new() };
+        let (snapshot, quotas) = tokio::join!(
+            self.snapshot(),
+            self.commands.quotas.fullest(&self.commands.node)
+        );
+        let quotas = if snapshot.status.current {
+            quotas
+        } else {
+            Fullest::new()
+        };
         (snapshot, quotas)
     }
 
@@ -167,13 +217,21 @@ impl Monitor {
             "/page.js" => ("text/javascript", include_str!("page.js").into()),
             "/page.json" => {
                 let (snapshot, quotas) = self.with_quotas().await;
-                ("application/json", serde_json::to_string(&Page { snapshot: &snapshot, quotas }).ok()?)
+                (
+                    "application/json",
+                    serde_json::to_string(&Page {
+                        snapshot: &snapshot,
+                        quotas,
+                    })
+                    .ok()?,
+                )
             }
             "/metrics" => {
                 let (snapshot, quotas) = self.with_quotas().await;
                 (
                     "text/plain; version=0.0.4",
-                    metrics::render(&snapshot.status, &snapshot.work) + &metrics::of_quotas(&snapshot.status.cluster, &quotas),
+                    metrics::render(&snapshot.status, &snapshot.work)
+                        + &metrics::of_quotas(&snapshot.status.cluster, &quotas),
                 )
             }
             _ => return None,
@@ -182,13 +240,28 @@ impl Monitor {
 }
 
 impl Handler for Monitor {
-    fn handle(self: Arc<Self>, request: Request, peer: Peer, _: Option<OwnedFd>, answers: Answers) -> BoxFuture<'static, ()> {
+    fn handle(
+        self: Arc<Self>,
+        request: Request,
+        peer: Peer,
+        _: Option<OwnedFd>,
+        answers: Answers,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let answer = match request {
                 Request::Status => Answer::Status(Box::new(self.snapshot().await.status.clone())),
                 Request::Quotas(fs, QuotaOrder::List(only)) => {
-                    let list =
-                        self.commands.quotas.of_user(&self.commands.node, &self.commands.mounts.list(), &peer, &fs, only).await;
+                    let list = self
+                        .commands
+                        .quotas
+                        .of_user(
+                            &self.commands.node,
+                            &self.commands.mounts.list(),
+                            &peer,
+                            &fs,
+                            only,
+                        )
+                        .await;
                     list.map_or_else(|failure| Answer::error(failure.message), Answer::Quotas)
                 }
                 _ => Answer::error("this command needs root; try with sudo"),
@@ -202,12 +275,17 @@ impl Handler for Monitor {
 fn without_names(event: Event) -> Event {
     let text = match event.kind {
         Kind::Lost => {
-            "files have lost data or locks; for their names, run 'pulsar losses' or 'pulsar events' as root on this node"
+            "files have lost data or locks; for their names, run 'pulsar losses' or 'pulsar \
+             events' as root on this node"
         }
         Kind::Task if event.bad => {
-            "a scrub, the collector or a replication found a problem; run 'pulsar events' as root on this node"
+            "a scrub, the collector or a replication found a problem; run 'pulsar events' as root \
+             on this node"
         }
         _ => return event,
     };
-    Event { text: text.into(), ..event }
+    Event {
+        text: text.into(),
+        ..event
+    }
 }

@@ -1,8 +1,10 @@
 //! Shares the readings of the quotas among all public readers.
 //!
 //! Invariants:
-//! - At most one reading of a file system runs, and the next begins [`FRESH`] after its end. No reading runs without a reader.
-//! - A reading outlives its reader, so a large quota file still gets read. A file system that hangs delays no other.
+//! - At most one reading of a file system runs, and the next begins [`FRESH`] after its end. No
+//!   reading runs without a reader.
+//! - A reading outlives its reader, so a large quota file still gets read. A file system that hangs
+//!   delays no other.
 
 use cluster::FsId;
 use linux::socket::Peer;
@@ -53,30 +55,64 @@ struct State {
 pub(crate) struct Quotas(Mutex<BTreeMap<FsId, watch::Sender<State>>>);
 
 /// Waits for the reading that runs. Returns the last one that has ended, unless that is too old.
-async fn newest(mut state: watch::Receiver<State>, until: Instant, age_max: Duration) -> Option<Arc<Reading>> {
-    let _ = timeout_at(until, state.wait_for(|state| !state.is_reading)).await.is_ok();
-    state.borrow().last.clone().filter(|last| last.ended.elapsed() < age_max)
+async fn newest(
+    mut state: watch::Receiver<State>,
+    until: Instant,
+    age_max: Duration,
+) -> Option<Arc<Reading>> {
+    let _ = timeout_at(until, state.wait_for(|state| !state.is_reading))
+        .await
+        .is_ok();
+    state
+        .borrow()
+        .last
+        .clone()
+        .filter(|last| last.ended.elapsed() < age_max)
 }
 
 impl Quotas {
     /// Begins a reading if one is due.
-    fn renew(&self, node: &Arc<Node>, id: FsId, name: &str, has_volumes: bool) -> watch::Receiver<State> {
+    fn renew(
+        &self,
+        node: &Arc<Node>,
+        id: FsId,
+        name: &str,
+        has_volumes: bool,
+    ) -> watch::Receiver<State> {
         let (config, mut all) = (node.config(), self.0.lock());
         all.retain(|id, _| config.filesystems.contains_key(id));
         let state = all.entry(id).or_default();
-        state.send_if_modified(|state| has_volumes && !std::mem::replace(&mut state.has_volumes, true));
-        let is_due = |state: &State| !state.is_reading && state.last.as_ref().is_none_or(|last| last.ended.elapsed() >= FRESH);
+        state.send_if_modified(|state| {
+            has_volumes && !std::mem::replace(&mut state.has_volumes, true)
+        });
+        let is_due = |state: &State| {
+            !state.is_reading
+                && state
+                    .last
+                    .as_ref()
+                    .is_none_or(|last| last.ended.elapsed() >= FRESH)
+        };
         if is_due(&state.borrow()) {
             state.send_modify(|state| state.is_reading = true);
             let (state, reader, name) = (state.clone(), node.clone(), name.to_owned());
             node.spawn(async move {
                 let accounts = Box::pin(reader.read_accounts(&name)).await;
-                let fullest = accounts.as_ref().map(|accounts| accounts.fullest(FULLEST_MAX)).unwrap_or_default();
+                let fullest = accounts
+                    .as_ref()
+                    .map(|accounts| accounts.fullest(FULLEST_MAX))
+                    .unwrap_or_default();
                 let (has_volumes, mut without_quota) = (state.borrow().has_volumes, Vec::new());
                 if let (Ok(accounts), true) = (&accounts, has_volumes) {
-                    without_quota = Box::pin(reader.volumes_without_quota(&name, accounts)).await.unwrap_or_default();
+                    without_quota = Box::pin(reader.volumes_without_quota(&name, accounts))
+                        .await
+                        .unwrap_or_default();
                 }
-                let last = Some(Arc::new(Reading { ended: Instant::now(), accounts, fullest, without_quota }));
+                let last = Some(Arc::new(Reading {
+                    ended: Instant::now(),
+                    accounts,
+                    fullest,
+                    without_quota,
+                }));
                 state.send_modify(|state| (state.is_reading, state.last) = (false, last));
             });
         }
@@ -84,37 +120,74 @@ impl Quotas {
     }
 
     pub(super) async fn fullest(&self, node: &Arc<Node>) -> Fullest {
-        let (config, until, mut fullest) = (node.config(), Instant::now() + MONITOR_WAIT, Fullest::new());
-        let counted = config.filesystems.iter().filter(|(id, _)| config.snapshots_of(**id).quota_file.is_some());
-        for (name, state) in Vec::from_iter(counted.map(|(id, fs)| (&fs.name, self.renew(node, *id, &fs.name, false)))) {
-            fullest.extend(newest(state, until, AGE_MAX).await.map(|reading| (name.clone(), reading.fullest.clone())));
+        let (config, until, mut fullest) =
+            (node.config(), Instant::now() + MONITOR_WAIT, Fullest::new());
+        let counted = config
+            .filesystems
+            .iter()
+            .filter(|(id, _)| config.snapshots_of(**id).quota_file.is_some());
+        for (name, state) in Vec::from_iter(
+            counted.map(|(id, fs)| (&fs.name, self.renew(node, *id, &fs.name, false))),
+        ) {
+            fullest.extend(
+                newest(state, until, AGE_MAX)
+                    .await
+                    .map(|reading| (name.clone(), reading.fullest.clone())),
+            );
         }
         fullest
     }
 
     /// The volumes of some file systems.
-    pub(crate) async fn volumes(&self, node: &Arc<Node>, is_meant: &(dyn Fn(&str) -> bool + Sync)) -> Vec<VolumeStatus> {
+    pub(crate) async fn volumes(
+        &self,
+        node: &Arc<Node>,
+        is_meant: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Vec<VolumeStatus> {
         let (config, until, mut all) = (node.config(), Instant::now() + MONITOR_WAIT, Vec::new());
-        let meant = config.filesystems.iter().filter(|(_, fs)| is_meant(&fs.name) && fs.formatted);
-        for (id, fs, state) in Vec::from_iter(meant.map(|(id, fs)| (*id, &fs.name, self.renew(node, *id, &fs.name, true)))) {
-            let Some(reading) = newest(state, until, AGE_MAX).await else { continue };
+        let meant = config
+            .filesystems
+            .iter()
+            .filter(|(_, fs)| is_meant(&fs.name) && fs.formatted);
+        for (id, fs, state) in Vec::from_iter(
+            meant.map(|(id, fs)| (*id, &fs.name, self.renew(node, *id, &fs.name, true))),
+        ) {
+            let Some(reading) = newest(state, until, AGE_MAX).await else {
+                continue;
+            };
             let mut nodes = BTreeMap::<u64, BTreeSet<String>>::new();
-            for tenancy in node.tenancies(id).into_iter().filter(|tenancy| tenancy.standing != Standing::Lost) {
+            for tenancy in node
+                .tenancies(id)
+                .into_iter()
+                .filter(|tenancy| tenancy.standing != Standing::Lost)
+            {
                 nodes.entry(tenancy.dir).or_default().insert(tenancy.node);
             }
             let describe = |account: QuotaStatus| {
-                let Subject::Directory(dir) = account.subject else { return None };
+                let Subject::Directory(dir) = account.subject else {
+                    return None;
+                };
                 Some(VolumeStatus {
                     fs: fs.clone(),
                     name: name_in(account.path.as_deref()?)?.into(),
                     used_bytes: Some(account.used_bytes),
                     size_bytes: account.limit_bytes,
                     nodes: Vec::from_iter(nodes.remove(&dir).unwrap_or_default()),
-                    is_over_size: account.fullness().into_iter().flatten().any(|part| part > 1.0),
+                    is_over_size: account
+                        .fullness()
+                        .into_iter()
+                        .flatten()
+                        .any(|part| part > 1.0),
                     lacks_limit: false,
                 })
             };
-            all.extend(reading.accounts.iter().flat_map(Accounts::directories).filter_map(describe));
+            all.extend(
+                reading
+                    .accounts
+                    .iter()
+                    .flat_map(Accounts::directories)
+                    .filter_map(describe),
+            );
             all.extend(reading.without_quota.iter().cloned());
         }
         all.sort_by(|a, b| (&a.fs, &a.name).cmp(&(&b.fs, &b.name)));
@@ -131,15 +204,31 @@ impl Quotas {
         only: Option<Subject>,
     ) -> Outcome<QuotaList> {
         let config = node.config();
-        let Some((id, _)) = config.fs_named(name) else { bail!("there is no such file system; see 'pulsar fs list'") };
-        let list =
-            |accounts: &Accounts| accounts.of_user(peer.uid, &peer.groups, mounts.iter().any(|mount| mount.fs == name), only);
+        let Some((id, _)) = config.fs_named(name) else {
+            bail!("there is no such file system; see 'pulsar fs list'")
+        };
+        let list = |accounts: &Accounts| {
+            accounts.of_user(
+                peer.uid,
+                &peer.groups,
+                mounts.iter().any(|mount| mount.fs == name),
+                only,
+            )
+        };
         if config.snapshots_of(id).quota_file.is_none() {
             return Ok(list(&Accounts::default()));
         }
-        let reading = newest(self.renew(node, id, name, false), Instant::now() + USER_WAIT, 2 * FRESH).await;
-        let reading =
-            reading.ok_or_else(|| Failure::new(format!("the accounts of {name} are out of reach; see 'pulsar status'")))?;
+        let reading = newest(
+            self.renew(node, id, name, false),
+            Instant::now() + USER_WAIT,
+            2 * FRESH,
+        )
+        .await;
+        let reading = reading.ok_or_else(|| {
+            Failure::new(format!(
+                "the accounts of {name} are out of reach; see 'pulsar status'"
+            ))
+        })?;
         reading.accounts.as_ref().map(list).map_err(Failure::clone)
     }
 }

@@ -1,11 +1,14 @@
-//! `pulsar-anchor`: a small process that keeps the mounts inside a Pulsar mount while the daemon is stopped.
+//! `pulsar-anchor`: a small process that keeps the mounts inside a Pulsar mount while the daemon is
+//! stopped.
 //!
-//! No path leads into a dead mount, and its inner mounts vanish when the next daemon replaces it. So the anchor copies them while
-//! the daemon still answers. The copies are attached nowhere, so no program can reach their files by mistake. The next daemon
-//! connects to the anchor's socket when it serves the new mount. The anchor then attaches the copies, and exits.
+//! No path leads into a dead mount, and its inner mounts vanish when the next daemon replaces it.
+//! So the anchor copies them while the daemon still answers. The copies are attached nowhere, so no
+//! program can reach their files by mistake. The next daemon connects to the anchor's socket when
+//! it serves the new mount. The anchor then attaches the copies, and exits.
 //!
 //! Invariants:
-//! - The anchor follows no symbolic link, because a user on another node can replace a mount point with one.
+//! - The anchor follows no symbolic link, because a user on another node can replace a mount point
+//!   with one.
 //! - It exits when the dead mount is gone, or when another anchor has taken its socket.
 
 use super::table;
@@ -35,18 +38,37 @@ pub(crate) struct Anchor {
 }
 
 impl Anchor {
-    /// Its socket is in the state directory, because systemd removes the runtime directory at a stop.
+    /// Its socket is in the state directory, because systemd removes the runtime directory at a
+    /// stop.
     pub(crate) fn of(state_dir: &Path, dir: &Path) -> Anchor {
-        let name = format!("anchor-{:.16}.sock", blake3::hash(dir.as_os_str().as_bytes()).to_hex().as_str());
-        Anchor { socket: state_dir.join(name), dir: dir.to_owned() }
+        let name = format!(
+            "anchor-{:.16}.sock",
+            blake3::hash(dir.as_os_str().as_bytes()).to_hex().as_str()
+        );
+        Anchor {
+            socket: state_dir.join(name),
+            dir: dir.to_owned(),
+        }
     }
 
     /// Starts the anchor. Returns when it has the inner mounts.
     pub(crate) async fn start(&self) -> io::Result<()> {
         let mut command = tokio::process::Command::new("/proc/self/exe");
-        command.arg0(NAME).arg(&self.dir).arg(std::path::absolute(&self.socket)?);
-        let status = command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await?;
-        if status.success() { Ok(()) } else { Err(io::Error::other(format!("{NAME} has failed ({status})"))) }
+        command
+            .arg0(NAME)
+            .arg(&self.dir)
+            .arg(std::path::absolute(&self.socket)?);
+        let status = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .status()
+            .await?;
+        if status.success() {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("{NAME} has failed ({status})")))
+        }
     }
 
     pub(crate) fn was_started(&self) -> bool {
@@ -68,20 +90,36 @@ impl Anchor {
 
     fn run(&self) -> Outcome<()> {
         let inner = table::inner(&self.dir)?;
-        let copies: Vec<_> = inner.iter().filter_map(|dir| Some((dir, report("keep", dir, copy(dir))?))).collect();
+        let copies: Vec<_> = inner
+            .iter()
+            .filter_map(|dir| Some((dir, report("keep", dir, copy(dir))?)))
+            .collect();
         let what = || format!("cannot listen on {}", self.socket.display());
         self.dismiss();
-        let listener = short_path(&self.socket).and_then(|(short, _directory)| UnixListener::bind(short)).context(what)?;
+        let listener = short_path(&self.socket)
+            .and_then(|(short, _directory)| UnixListener::bind(short))
+            .context(what)?;
         let ours = self.socket.metadata().context(what)?.ino();
         nix::unistd::daemon(false, true).context(what)?;
         nix::sys::prctl::set_name(&std::ffi::CString::new(NAME).context(what)?).context(what)?;
 
         // A mount inside another Pulsar mount is absent while the daemon replaces the outer one.
-        let has_mount = || table::mounted().is_ok_and(|all| all.iter().any(|outer| self.dir.starts_with(&outer.dir)));
-        let is_called = |ms: u16| poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], ms).is_ok_and(|ready| ready > 0);
+        let has_mount = || {
+            table::mounted()
+                .is_ok_and(|all| all.iter().any(|outer| self.dir.starts_with(&outer.dir)))
+        };
+        let is_called = |ms: u16| {
+            poll(&mut [PollFd::new(listener.as_fd(), PollFlags::POLLIN)], ms)
+                .is_ok_and(|ready| ready > 0)
+        };
         let mut misses = 0;
         while !is_called(LOOK_MS) {
-            if !self.socket.metadata().is_ok_and(|socket| socket.ino() == ours) && !is_called(0) {
+            if !self
+                .socket
+                .metadata()
+                .is_ok_and(|socket| socket.ino() == ours)
+                && !is_called(0)
+            {
                 return Ok(());
             }
             // One look can miss a mount while the table changes.
@@ -93,24 +131,48 @@ impl Anchor {
         }
         let _daemon = listener.accept().context(what)?;
         for (dir, copy) in copies {
-            let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-            report("restore", dir, open(dir).and_then(|place| move_mount(copy, "", place, "", flags)));
+            let flags =
+                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+            report(
+                "restore",
+                dir,
+                open(dir).and_then(|place| move_mount(copy, "", place, "", flags)),
+            );
         }
         Ok(())
     }
 }
 
 fn open(dir: &Path) -> rustix::io::Result<OwnedFd> {
-    openat2(CWD, dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS)
+    openat2(
+        CWD,
+        dir,
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        ResolveFlags::NO_SYMLINKS,
+    )
 }
 
 /// Copies one mount without its inner ones. The removal of the originals would propagate to those.
 fn copy(dir: &Path) -> rustix::io::Result<OwnedFd> {
-    open_tree(open(dir)?, "", OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH)
+    open_tree(
+        open(dir)?,
+        "",
+        OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_EMPTY_PATH,
+    )
 }
 
 fn report<T>(verb: &str, dir: &Path, result: rustix::io::Result<T>) -> Option<T> {
-    result.inspect_err(|e| _ = writeln!(std::io::stderr(), "{NAME}: cannot {verb} the mount on {dir:?}: {e}")).ok()
+    result
+        .inspect_err(|e| {
+            _ = writeln!(
+                std::io::stderr(),
+                "{NAME}: cannot {verb} the mount on {dir:?}: {e}"
+            )
+        })
+        .ok()
 }
 
 /// The program `pulsar-anchor DIRECTORY SOCKET`.

@@ -1,7 +1,7 @@
 //! `pulsar-attach`: a short process that puts a restored mount on its directory.
 //!
-//! The daemon cannot do that itself. The step needs replies of the mount, and so does closing the mount's last descriptor. A
-//! daemon that is killed meanwhile would wait for its own reply forever.
+//! The daemon cannot do that itself. The step needs replies of the mount, and so does closing the
+//! mount's last descriptor. A daemon that is killed meanwhile would wait for its own reply forever.
 
 use super::table;
 use fuse::Detached;
@@ -15,29 +15,54 @@ use tokio::process::{Child, Command};
 /// The name of the process.
 pub const NAME: &str = "pulsar-attach";
 
-/// Starts the process, which waits until the daemon serves the mount. `cover`: the device of the dead mount that it replaces.
-/// Dropping the result kills the process.
+/// Starts the process, which waits until the daemon serves the mount. `cover`: the device of the
+/// dead mount that it replaces. Dropping the result kills the process.
 pub(super) fn start(mount: Detached, dir: &Path, cover: Option<Device>) -> Outcome<Child> {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0(NAME).arg(dir).args(cover.map(|device| device.to_string()));
-    command.stdin(mount.0).stdout(Stdio::null()).kill_on_drop(true).spawn().context(|| format!("cannot start {NAME}"))
+    command
+        .arg0(NAME)
+        .arg(dir)
+        .args(cover.map(|device| device.to_string()));
+    command
+        .stdin(mount.0)
+        .stdout(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()
+        .context(|| format!("cannot start {NAME}"))
 }
 
 /// The program `pulsar-attach DIRECTORY [DEVICE]`. Its standard input is the mount.
 ///
 /// # Errors
-/// If the daemon does not serve the mount, or a user has changed the mounts on the directory meanwhile.
+/// If the daemon does not serve the mount, or a user has changed the mounts on the directory
+/// meanwhile.
 pub fn main() -> Outcome<()> {
     let mut args = std::env::args_os().skip(1);
-    let dir = PathBuf::from(args.next().ok_or_else(|| Failure::new("only pulsard starts this program"))?);
-    let cover = args.next().and_then(|device| Device::parse(device.to_str()?));
+    let dir = PathBuf::from(
+        args.next()
+            .ok_or_else(|| Failure::new("only pulsard starts this program"))?,
+    );
+    let cover = args
+        .next()
+        .and_then(|device| Device::parse(device.to_str()?));
     let what = || format!("cannot mount on {}", dir.display());
-    let mount = std::io::stdin().as_fd().try_clone_to_owned().context(what)?;
+    let mount = std::io::stdin()
+        .as_fd()
+        .try_clone_to_owned()
+        .context(what)?;
     let child = Detached(mount).wait(&dir).context(what)?;
     if table::mounted_at(&dir)?.map(|there| there.device) != cover {
-        bail!("a user has changed the mounts on {} meanwhile", dir.display());
+        bail!(
+            "a user has changed the mounts on {} meanwhile",
+            dir.display()
+        );
     }
-    if cover.is_some() { child.replace(&dir) } else { child.attach(&dir) }.context(what)?;
+    if cover.is_some() {
+        child.replace(&dir)
+    } else {
+        child.attach(&dir)
+    }
+    .context(what)?;
     child.announce();
     Ok(())
 }

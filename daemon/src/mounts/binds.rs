@@ -1,8 +1,10 @@
-//! Finds the bind mounts of the daemon's mounts, also those in containers, and decides which of them can return after a stop.
+//! Finds the bind mounts of the daemon's mounts, also those in containers, and decides which of
+//! them can return after a stop.
 //!
 //! Invariants:
 //! - The search reads only /proc, so no dead or frozen mount delays it.
-//! - It leaves out the binds of the driver. The driver must kill their containers before it lifts a fence.
+//! - It leaves out the binds of the driver. The driver must kill their containers before it lifts a
+//!   fence.
 //!
 //! Excludes: their replacement (`rebind`).
 
@@ -34,7 +36,8 @@ pub(super) struct Bind {
     pub receives_mounts: bool,
     /// Why a new bind would show other files or owners.
     pub obstacle: Option<String>,
-    /// Whether the kernel passes the new mount on to its place. Services with a private /tmp have such copies.
+    /// Whether the kernel passes the new mount on to its place. Services with a private /tmp have
+    /// such copies.
     follows: bool,
 }
 
@@ -46,38 +49,70 @@ impl Bind {
 
     /// Its place and its user. The quotes keep control characters in a name from the terminal.
     pub(super) fn describe(&self) -> String {
-        let is_here = procfs::link(std::process::id(), "ns/mnt").is_some_and(|own| own == self.namespace);
-        format!("{:?} {}", Path::new(&self.dir), if is_here { "on this machine".into() } else { user(self.pid) })
+        let is_here =
+            procfs::link(std::process::id(), "ns/mnt").is_some_and(|own| own == self.namespace);
+        format!(
+            "{:?} {}",
+            Path::new(&self.dir),
+            if is_here {
+                "on this machine".into()
+            } else {
+                user(self.pid)
+            }
+        )
     }
 }
 
-/// The binds of a mount of this namespace. Those in this namespace come first. `nested` is the result of [`nested`] at the stop.
+/// The binds of a mount of this namespace. Those in this namespace come first. `nested` is the
+/// result of [`nested`] at the stop.
 pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<Bind> {
-    let (here, is_drivers, mut found) = (mounts::all().unwrap_or_default(), driver.tells_own_binds(), Vec::new());
+    let (here, is_drivers, mut found) = (
+        mounts::all().unwrap_or_default(),
+        driver.tells_own_binds(),
+        Vec::new(),
+    );
     let own_place = place(own, &here).filter(|(parent, _)| parent.shared.is_some());
     for (pid, namespace, all) in namespaces() {
-        for mount in all.iter().filter(|mount| mount.device == own.device && mount.ids != own.ids) {
+        for mount in all
+            .iter()
+            .filter(|mount| mount.device == own.device && mount.ids != own.ids)
+        {
             if is_drivers(mount, pid == std::process::id()) {
                 continue;
             }
-            let inner = Vec::from_iter(all.iter().filter(|inner| inner.ids.1 == mount.ids.0 && inner.ids != mount.ids));
+            let inner = Vec::from_iter(
+                all.iter()
+                    .filter(|inner| inner.ids.1 == mount.ids.0 && inner.ids != mount.ids),
+            );
             let is_covered = inner.iter().any(|inner| inner.dir == mount.dir);
-            let Some(source) = mount.root.strip_prefix(&own.root).ok().filter(|_| !is_covered) else { continue };
+            let Some(source) = mount
+                .root
+                .strip_prefix(&own.root)
+                .ok()
+                .filter(|_| !is_covered)
+            else {
+                continue;
+            };
             let obstacle = if !inner.is_empty() || nested.contains(&mount.ids.0) {
                 Some("it has mounts inside")
             } else {
                 mount.has("idmapped").then_some("it maps the ids of users")
             };
-            let follows = own_place.as_ref().zip(place(mount, &all)).is_some_and(|((origin, at), (parent, there))| {
-                mount.root == own.root && there == *at && [parent.shared, parent.master].contains(&origin.shared)
-            });
+            let follows = own_place.as_ref().zip(place(mount, &all)).is_some_and(
+                |((origin, at), (parent, there))| {
+                    mount.root == own.root
+                        && there == *at
+                        && [parent.shared, parent.master].contains(&origin.shared)
+                },
+            );
             found.push(Bind {
                 pid,
                 namespace: namespace.clone(),
                 dir: mount.dir.clone().into(),
                 source: source.into(),
                 flags: mount.flags.clone(),
-                receives_mounts: own.shared.is_some() && [mount.shared, mount.master].contains(&own.shared),
+                receives_mounts: own.shared.is_some()
+                    && [mount.shared, mount.master].contains(&own.shared),
                 obstacle: obstacle.map(String::from),
                 follows,
             });
@@ -88,26 +123,46 @@ pub(super) fn of(own: &Mounted, nested: &BTreeSet<u32>, driver: &Driver) -> Vec<
 
 /// The ids of all mounts of Pulsar that have mounts inside, or that had some at an `earlier` stop.
 ///
-/// The kernel drops an inner mount when it fails to look its name up. A later search would then take its place for a plain directory.
+/// The kernel drops an inner mount when it fails to look its name up. A later search would then
+/// take its place for a plain directory.
 pub(super) fn nested(earlier: &BTreeSet<u32>) -> BTreeSet<u32> {
     let mut found = BTreeSet::new();
     for (_, _, all) in namespaces() {
-        let has_inner = |mount: &Mounted| all.iter().any(|inner| inner.ids.1 == mount.ids.0 && inner.dir != mount.dir);
-        let nested = all.iter().filter(|mount| mount.is_pulsar() && (earlier.contains(&mount.ids.0) || has_inner(mount)));
+        let has_inner = |mount: &Mounted| {
+            all.iter()
+                .any(|inner| inner.ids.1 == mount.ids.0 && inner.dir != mount.dir)
+        };
+        let nested = all.iter().filter(|mount| {
+            mount.is_pulsar() && (earlier.contains(&mount.ids.0) || has_inner(mount))
+        });
         found.extend(nested.map(|mount| mount.ids.0));
     }
     found
 }
 
-/// Describes each bind mount that the next daemon cannot restore. It restores none if the user `unmounts`.
+/// Describes each bind mount that the next daemon cannot restore. It restores none if the user
+/// `unmounts`.
 pub fn doomed(settings: &Settings, unmounts: bool) -> Vec<String> {
-    let Record { mounts: recorded, nested, .. } = Record::read(&file(&settings.state_dir)).unwrap_or_default();
+    let Record {
+        mounts: recorded,
+        nested,
+        ..
+    } = Record::read(&file(&settings.state_dir)).unwrap_or_default();
     let mut own = mounts::all().unwrap_or_default();
-    own.retain(|mount| recorded.iter().any(|known| known.dir == mount.dir && known.is(mount)));
-    let binds = own.iter().flat_map(|own| of(own, &nested, &Driver::of(settings))).filter(|bind| !bind.follows);
+    own.retain(|mount| {
+        recorded
+            .iter()
+            .any(|known| known.dir == mount.dir && known.is(mount))
+    });
+    let binds = own
+        .iter()
+        .flat_map(|own| of(own, &nested, &Driver::of(settings)))
+        .filter(|bind| !bind.follows);
     let describe = |bind: Bind| match &bind.obstacle {
         _ if unmounts => Some(bind.describe()),
-        obstacle => obstacle.as_ref().map(|why| format!("{}: {why}", bind.describe())),
+        obstacle => obstacle
+            .as_ref()
+            .map(|why| format!("{}: {why}", bind.describe())),
     };
     binds.filter_map(describe).collect()
 }
@@ -115,22 +170,34 @@ pub fn doomed(settings: &Settings, unmounts: bool) -> Vec<String> {
 /// The mount on which a mount lies, and the directory in that file system.
 fn place<'a>(mount: &Mounted, all: &'a [Mounted]) -> Option<(&'a Mounted, PathBuf)> {
     let parent = all.iter().find(|parent| parent.ids.0 == mount.ids.1)?;
-    Some((parent, parent.root.join(mount.dir.strip_prefix(&parent.dir).ok()?)))
+    Some((
+        parent,
+        parent.root.join(mount.dir.strip_prefix(&parent.dir).ok()?),
+    ))
 }
 
-/// Each mount namespace with a process and its mounts. Ours comes first. Of the others, it takes the process with the lowest id.
+/// Each mount namespace with a process and its mounts. Ours comes first. Of the others, it takes
+/// the process with the lowest id.
 fn namespaces() -> impl Iterator<Item = (u32, PathBuf, Vec<Mounted>)> {
-    let (processes, mut seen) = (BTreeSet::from_iter(procfs::processes().into_iter().flatten()), BTreeSet::new());
-    [std::process::id()].into_iter().chain(processes).filter_map(move |pid| {
-        let namespace = procfs::link(pid, "ns/mnt").filter(|namespace| !seen.contains(namespace))?;
-        let all = mounts::of(pid).ok()?;
-        seen.insert(namespace.clone());
-        Some((pid, namespace, all))
-    })
+    let (processes, mut seen) = (
+        BTreeSet::from_iter(procfs::processes().into_iter().flatten()),
+        BTreeSet::new(),
+    );
+    [std::process::id()]
+        .into_iter()
+        .chain(processes)
+        .filter_map(move |pid| {
+            let namespace =
+                procfs::link(pid, "ns/mnt").filter(|namespace| !seen.contains(namespace))?;
+            let all = mounts::of(pid).ok()?;
+            seen.insert(namespace.clone());
+            Some((pid, namespace, all))
+        })
 }
 
 fn user(pid: u32) -> String {
-    let text = |bytes: Option<Vec<u8>>| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned();
+    let text =
+        |bytes: Option<Vec<u8>>| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned();
     let program = format!("{:?} (process {pid})", text(procfs::name(pid)));
     match container(&text(procfs::read(pid, "cgroup"))) {
         Some(name) => format!("in the container {name:?}, which runs {program}"),
@@ -141,9 +208,19 @@ fn user(pid: u32) -> String {
 /// The name or the id of the container in a process's list of control groups.
 fn container(groups: &str) -> Option<&str> {
     groups.split(['/', '\n']).find_map(|group| {
-        let unit = group.strip_suffix(".scope").or_else(|| group.strip_suffix(".service")).unwrap_or(group);
-        let id = unit.rsplit(['-', ':']).next().filter(|id| id.len() == 64 && id.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let name = || ["lxc.payload.", "systemd-nspawn@", "machine-"].iter().find_map(|prefix| unit.strip_prefix(prefix));
+        let unit = group
+            .strip_suffix(".scope")
+            .or_else(|| group.strip_suffix(".service"))
+            .unwrap_or(group);
+        let id = unit
+            .rsplit(['-', ':'])
+            .next()
+            .filter(|id| id.len() == 64 && id.bytes().all(|digit| digit.is_ascii_hexdigit()));
+        let name = || {
+            ["lxc.payload.", "systemd-nspawn@", "machine-"]
+                .iter()
+                .find_map(|prefix| unit.strip_prefix(prefix))
+        };
         id.map(|id| &id[..ID_DIGITS]).or_else(name)
     })
 }
@@ -155,11 +232,21 @@ mod tests {
     #[test]
     fn control_groups_name_their_container() {
         let id = "0123456789abcdef".repeat(4);
-        for group in ["/system.slice/docker-ID.scope", "/docker/ID", "/machine.slice/libpod-ID.scope/container"] {
-            assert_eq!(container(&format!("0::{}\n", group.replace("ID", &id))), Some("0123456789ab"));
+        for group in [
+            "/system.slice/docker-ID.scope",
+            "/docker/ID",
+            "/machine.slice/libpod-ID.scope/container",
+        ] {
+            assert_eq!(
+                container(&format!("0::{}\n", group.replace("ID", &id))),
+                Some("0123456789ab")
+            );
         }
         assert_eq!(container("0::/lxc.payload.web/init.scope\n"), Some("web"));
-        assert_eq!(container("0::/machine.slice/systemd-nspawn@mail.service/payload\n"), Some("mail"));
+        assert_eq!(
+            container("0::/machine.slice/systemd-nspawn@mail.service/payload\n"),
+            Some("mail")
+        );
         assert_eq!(container("0::/system.slice/docker.service\n"), None);
     }
 }

@@ -1,6 +1,8 @@
-//! Finds the programs that this daemon's mounts refuse after a loss, for the reports and for the restarts of units.
+//! Finds the programs that this daemon's mounts refuse after a loss, for the reports and for the
+//! restarts of units.
 //!
-//! Invariant: only a thread of its own searches, because a read in `/proc` can wait for a mount. The reports get the last result.
+//! Invariant: only a thread of its own searches, because a read in `/proc` can wait for a mount.
+//! The reports get the last result.
 
 use crate::units::{self, BlockedUnits};
 use fuse::Server;
@@ -38,7 +40,8 @@ struct Found {
     /// The time of the last refusal, by file system and control group.
     refused: BTreeMap<(String, String), Duration>,
     blocked_units: BlockedUnits,
-    /// When the newest of the finished searches began, or when an administrator unblocked the programs.
+    /// When the newest of the finished searches began, or when an administrator unblocked the
+    /// programs.
     as_of: Duration,
 }
 
@@ -53,10 +56,15 @@ impl MountBlocklist {
     }
 
     fn servers(&self) -> Vec<(String, Arc<Server>)> {
-        self.servers.lock().iter().filter_map(|(fs, server)| Some((fs.clone(), server.upgrade()?))).collect()
+        self.servers
+            .lock()
+            .iter()
+            .filter_map(|(fs, server)| Some((fs.clone(), server.upgrade()?)))
+            .collect()
     }
 
-    /// A mount has reported a loss, or has inherited the losses of the previous daemon. Returns at once.
+    /// A mount has reported a loss, or has inherited the losses of the previous daemon. Returns at
+    /// once.
     pub(super) fn lost(&self) {
         self.found.lock().blocked_units.lost_at = units::now();
         self.has_lost.notify_one();
@@ -65,28 +73,54 @@ impl MountBlocklist {
     /// These units have got errors while a mount had no daemon, each at its time.
     pub(super) fn add_refused(&self, units: BTreeMap<String, Duration>) {
         let blocked_units = &mut self.found.lock().blocked_units;
-        units.into_iter().for_each(|(unit, at)| blocked_units.add_at(&unit, at));
+        units
+            .into_iter()
+            .for_each(|(unit, at)| blocked_units.add_at(&unit, at));
     }
 
     /// The units that had blocked processes since the last call.
     pub(crate) fn take_blocked_units(&self) -> BlockedUnits {
         let blocked_units = &mut self.found.lock().blocked_units;
-        BlockedUnits { lost_at: blocked_units.lost_at, units: std::mem::take(&mut blocked_units.units) }
+        BlockedUnits {
+            lost_at: blocked_units.lost_at,
+            units: std::mem::take(&mut blocked_units.units),
+        }
     }
 
     /// The blocked processes, and the control groups that have got a refusal lately.
     pub(super) fn broken(&self) -> (Vec<BrokenProgram>, Vec<RefusedGroup>) {
         let (found, now, mut programs) = (self.found.lock(), units::now(), Vec::new());
         for (fs, blocked) in &found.programs {
-            for (BlockedProgram { pid, command, reason, was_refused, .. }, control_group) in blocked.iter().cloned() {
-                programs.push(BrokenProgram { fs: fs.clone(), pid, command, control_group, reason, was_refused });
+            for (
+                BlockedProgram {
+                    pid,
+                    command,
+                    reason,
+                    was_refused,
+                    ..
+                },
+                control_group,
+            ) in blocked.iter().cloned()
+            {
+                programs.push(BrokenProgram {
+                    fs: fs.clone(),
+                    pid,
+                    command,
+                    control_group,
+                    reason,
+                    was_refused,
+                });
             }
         }
-        let groups = found.refused.clone().into_iter().map(|((fs, control_group), at)| RefusedGroup {
-            fs,
-            control_group,
-            age_ms: now.saturating_sub(at).as_millis() as u64,
-        });
+        let groups = found
+            .refused
+            .clone()
+            .into_iter()
+            .map(|((fs, control_group), at)| RefusedGroup {
+                fs,
+                control_group,
+                age_ms: now.saturating_sub(at).as_millis() as u64,
+            });
         (programs, groups.collect())
     }
 
@@ -103,14 +137,32 @@ impl MountBlocklist {
             let (begun, mut programs) = (units::now(), BTreeMap::<_, Vec<_>>::new());
             let mut groups = Vec::new();
             for (fs, server) in self.servers() {
-                groups.extend(server.take_refused_groups().into_iter().map(|group| (fs.clone(), group)));
-                programs.entry(fs).or_default().extend(server.blocked().into_iter().map(describe));
+                groups.extend(
+                    server
+                        .take_refused_groups()
+                        .into_iter()
+                        .map(|group| (fs.clone(), group)),
+                );
+                programs
+                    .entry(fs)
+                    .or_default()
+                    .extend(server.blocked().into_iter().map(describe));
             }
             let mut found = self.found.lock();
-            groups.iter().filter_map(|(_, group)| units::unit_of(group)).for_each(|unit| found.blocked_units.add(unit));
-            found.refused.retain(|_, at| begun.saturating_sub(*at) < REFUSAL);
+            groups
+                .iter()
+                .filter_map(|(_, group)| units::unit_of(group))
+                .for_each(|unit| found.blocked_units.add(unit));
+            found
+                .refused
+                .retain(|_, at| begun.saturating_sub(*at) < REFUSAL);
             let free_space = REFUSED_MAX.saturating_sub(found.refused.len());
-            found.refused.extend(groups.into_iter().take(free_space).map(|group| (group, begun)));
+            found.refused.extend(
+                groups
+                    .into_iter()
+                    .take(free_space)
+                    .map(|group| (group, begun)),
+            );
             found.replace(begun, programs);
         })
         .await;
@@ -128,7 +180,8 @@ impl Found {
             .filter_map(|(program, _)| program.unit.as_ref())
             .for_each(|unit| self.blocked_units.add(unit));
         for programs in programs.values_mut() {
-            programs.sort_by_key(|(program, _)| (program.pid, !program.was_refused, program.reason));
+            programs
+                .sort_by_key(|(program, _)| (program.pid, !program.was_refused, program.reason));
             programs.dedup_by_key(|(program, _)| program.pid);
             programs.truncate(LISTED_MAX);
         }
@@ -141,7 +194,11 @@ fn describe(program: fuse::BlockedProgram) -> Blocked {
         pid: program.pid,
         session: program.session,
         command: show_name(program.name.as_bytes()),
-        unit: program.control_group.as_deref().and_then(units::unit_of).map(String::from),
+        unit: program
+            .control_group
+            .as_deref()
+            .and_then(units::unit_of)
+            .map(String::from),
         reason: match program.reason {
             fuse::BlockReason::UndoneChange => BlockReason::UndoneChange,
             fuse::BlockReason::SpoiledFile => BlockReason::SpoiledFile,
@@ -154,11 +211,20 @@ fn describe(program: fuse::BlockedProgram) -> Blocked {
 
 impl Blocklist for MountBlocklist {
     fn blocked(&self, fs: &str) -> Vec<BlockedProgram> {
-        self.found.lock().programs.get(fs).into_iter().flatten().map(|(program, _)| program.clone()).collect()
+        self.found
+            .lock()
+            .programs
+            .get(fs)
+            .into_iter()
+            .flatten()
+            .map(|(program, _)| program.clone())
+            .collect()
     }
 
     fn lift(&self) {
-        self.servers().iter().for_each(|(_, server)| server.unblock_programs());
+        self.servers()
+            .iter()
+            .for_each(|(_, server)| server.unblock_programs());
         let mut found = self.found.lock();
         found.replace(units::now(), BTreeMap::new());
         found.blocked_units.units.clear();

@@ -1,6 +1,8 @@
-//! Tells a client which programs of this node need a restart: those that have lost data, locks, a tenancy or their mount.
+//! Tells a client which programs of this node need a restart: those that have lost data, locks, a
+//! tenancy or their mount.
 //!
-//! Invariants: each report has the whole state, so a client that reconnects misses nothing. No report waits for the cluster.
+//! Invariants: each report has the whole state, so a client that reconnects misses nothing. No
+//! report waits for the cluster.
 
 use super::Mounts;
 use node::Answers;
@@ -17,7 +19,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 impl Mounts {
     fn broken(&self, more: bool) -> Broken {
-        let ((programs, refused_groups), tenancies) = (self.blocklist.broken(), self.node.fenced_tenancies());
+        let ((programs, refused_groups), tenancies) =
+            (self.blocklist.broken(), self.node.fenced_tenancies());
         let state = self.state.lock();
         let mounts = state.live.values().map(|(mount, _)| LiveMount {
             fs: mount.source().fs.to_owned(),
@@ -25,7 +28,15 @@ impl Mounts {
             device: mount.device.clone(),
         });
         let (mounts, is_restoring) = (mounts.collect(), !state.has_restored);
-        Broken { schema_version: SCHEMA_VERSION, more, programs, refused_groups, tenancies, mounts, is_restoring }
+        Broken {
+            schema_version: SCHEMA_VERSION,
+            more,
+            programs,
+            refused_groups,
+            tenancies,
+            mounts,
+            is_restoring,
+        }
     }
 
     /// Returns the last report. With `follow`, others precede it until the client disconnects.
@@ -33,7 +44,10 @@ impl Mounts {
         let mut last: Option<(Instant, Broken)> = None;
         while follow && !answers.is_closed() {
             let now = self.broken(true);
-            if last.as_ref().is_none_or(|(sent, before)| *before != now || sent.elapsed() >= SILENCE_MAX) {
+            if last
+                .as_ref()
+                .is_none_or(|(sent, before)| *before != now || sent.elapsed() >= SILENCE_MAX)
+            {
                 let _ = answers.send(Answer::Broken(now.clone())).await;
                 last = Some((Instant::now(), now));
             }

@@ -1,4 +1,5 @@
-//! Passes named descriptors to the next daemon: across `exec`, or through systemd's descriptor store.
+//! Passes named descriptors to the next daemon: across `exec`, or through systemd's descriptor
+//! store.
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use sd_notify::NotifyState;
@@ -8,35 +9,63 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// Holds the process id, and the descriptors with their names, as JSON. Children inherit the variable, but have other ids.
+/// Holds the process id, and the descriptors with their names, as JSON. Children inherit the
+/// variable, but have other ids.
 const VARIABLE: &str = "PULSAR_INHERITED";
 
 pub(crate) type Named = Vec<(String, OwnedFd)>;
 
-/// Closes the files that this process has inherited by accident, such as those of a shell. Services of other users would get them.
-/// Files of Pulsar's mounts would also keep the mounts busy, and each later `close` of a copy would wait for this daemon.
+/// Closes the files that this process has inherited by accident, such as those of a shell. Services
+/// of other users would get them. Files of Pulsar's mounts would also keep the mounts busy, and
+/// each later `close` of a copy would wait for this daemon.
 pub(crate) fn close_strays() {
-    let has_heritage = [VARIABLE, "LISTEN_FDS"].iter().any(|name| std::env::var_os(name).is_some());
-    let mounts: Vec<String> =
-        crate::mounts::table::mounted().unwrap_or_default().iter().map(|m| format!("mnt_id:\t{}", m.ids.0)).collect();
+    let has_heritage = [VARIABLE, "LISTEN_FDS"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    let mounts: Vec<String> = crate::mounts::table::mounted()
+        .unwrap_or_default()
+        .iter()
+        .map(|m| format!("mnt_id:\t{}", m.ids.0))
+        .collect();
     let is_stray = |number: &RawFd| {
         let info = std::fs::read(format!("/proc/self/fdinfo/{number}")).unwrap_or_default();
-        let is_in_mount = || String::from_utf8_lossy(&info).lines().any(|line| mounts.iter().any(|mount| mount == line));
+        let is_in_mount = || {
+            String::from_utf8_lossy(&info)
+                .lines()
+                .any(|line| mounts.iter().any(|mount| mount == line))
+        };
         *number > 2 && !info.is_empty() && (!has_heritage || is_in_mount())
     };
-    for number in linux::procfs::descriptors().unwrap_or_default().into_iter().filter(is_stray) {
-        // SAFETY: the descriptor is open, and the daemon has kept no file open yet. So nothing here owns it.
+    for number in linux::procfs::descriptors()
+        .unwrap_or_default()
+        .into_iter()
+        .filter(is_stray)
+    {
+        // SAFETY: the descriptor is open, and the daemon has kept no file open yet. So nothing here
+        // owns it.
         drop(unsafe { OwnedFd::from_raw_fd(number) });
     }
 }
 
 /// Replaces this process's program, with the same arguments.
 pub(crate) fn exec(program: &Path, fds: &Named) -> io::Error {
-    let numbers: Vec<_> = fds.iter().map(|(name, fd)| (fd.as_raw_fd(), name)).collect();
+    let numbers: Vec<_> = fds
+        .iter()
+        .map(|(name, fd)| (fd.as_raw_fd(), name))
+        .collect();
     let (mut command, mut args) = (Command::new(program), std::env::args_os());
-    command.arg0(args.next().unwrap_or_default()).args(args).env_remove("LISTEN_PID");
-    command.env(VARIABLE, serde_json::json!([std::process::id(), numbers]).to_string());
-    match fds.iter().try_for_each(|(_, fd)| fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).map(drop)) {
+    command
+        .arg0(args.next().unwrap_or_default())
+        .args(args)
+        .env_remove("LISTEN_PID");
+    command.env(
+        VARIABLE,
+        serde_json::json!([std::process::id(), numbers]).to_string(),
+    );
+    match fds
+        .iter()
+        .try_for_each(|(_, fd)| fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).map(drop))
+    {
         Ok(()) => command.exec(),
         Err(error) => error.into(),
     }
@@ -44,24 +73,40 @@ pub(crate) fn exec(program: &Path, fds: &Named) -> io::Error {
 
 /// Gives descriptors to systemd.
 pub(crate) fn store(fds: &Named) -> io::Result<()> {
-    let state = |name| [NotifyState::FdStore, NotifyState::FdName(name), NotifyState::Custom("FDPOLL=0")];
-    fds.iter().try_for_each(|(name, fd)| sd_notify::notify_with_fds(&state(name), &[fd.as_fd()]))
+    let state = |name| {
+        [
+            NotifyState::FdStore,
+            NotifyState::FdName(name),
+            NotifyState::Custom("FDPOLL=0"),
+        ]
+    };
+    fds.iter()
+        .try_for_each(|(name, fd)| sd_notify::notify_with_fds(&state(name), &[fd.as_fd()]))
 }
 
 /// Takes the descriptors that this process has inherited. Call this only once.
 pub(crate) fn take_inherited() -> Named {
-    let stored: Vec<(RawFd, String)> = sd_notify::listen_fds_with_names().into_iter().flatten().collect();
+    let stored: Vec<(RawFd, String)> = sd_notify::listen_fds_with_names()
+        .into_iter()
+        .flatten()
+        .collect();
     for (_, name) in &stored {
         // If systemd kept them, programs would wait forever after a crash.
         let _ = sd_notify::notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
     }
-    let passed: Option<(u32, Vec<(RawFd, String)>)> =
-        std::env::var(VARIABLE).ok().and_then(|text| serde_json::from_str(&text).ok());
-    let numbers = passed.filter(|(process, _)| *process == std::process::id()).map_or(stored, |(_, numbers)| numbers);
+    let passed: Option<(u32, Vec<(RawFd, String)>)> = std::env::var(VARIABLE)
+        .ok()
+        .and_then(|text| serde_json::from_str(&text).ok());
+    let numbers = passed
+        .filter(|(process, _)| *process == std::process::id())
+        .map_or(stored, |(_, numbers)| numbers);
     let own = |(number, name)| {
-        // SAFETY: the predecessor has left this descriptor open for this process, and nothing here owns it yet.
+        // SAFETY: the predecessor has left this descriptor open for this process, and nothing here
+        // owns it yet.
         let fd = unsafe { OwnedFd::from_raw_fd(number) };
-        fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC)).ok().map(|_| (name, fd))
+        fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))
+            .ok()
+            .map(|_| (name, fd))
     };
     numbers.into_iter().filter_map(own).collect()
 }

@@ -1,23 +1,27 @@
-//! `pulsar-holder`, the *descriptor keeper*: a small process for each mount, which keeps the kernel's connection open if the
-//! daemon crashes.
+//! `pulsar-holder`, the *descriptor keeper*: a small process for each mount, which keeps the
+//! kernel's connection open if the daemon crashes.
 //!
-//! The keeper gets the `MountFds` from the daemon: the descriptor of /dev/fuse, the mount state, and a label. It then sleeps
-//! until the daemon's end of their socket closes. The next daemon finds the keeper's socket in a directory, connects, and gets
-//! the same descriptors. It sends `TAKE` when it can serve the mount, and the keeper sleeps again.
+//! The keeper gets the `MountFds` from the daemon: the descriptor of /dev/fuse, the mount state,
+//! and a label. It then sleeps until the daemon's end of their socket closes. The next daemon finds
+//! the keeper's socket in a directory, connects, and gets the same descriptors. It sends `TAKE`
+//! when it can serve the mount, and the keeper sleeps again.
 //!
-//! In a planned restart the next daemon inherits the daemon's end of the socket, so the keeper continues to sleep. If that daemon
-//! fails to start, the socket closes as in a crash. Otherwise the daemon replaces the keeper before it takes the mount's first
-//! request.
+//! In a planned restart the next daemon inherits the daemon's end of the socket, so the keeper
+//! continues to sleep. If that daemon fails to start, the socket closes as in a crash. Otherwise
+//! the daemon replaces the keeper before it takes the mount's first request.
 //!
-//! systemd's descriptor store cannot replace the keeper. Threads of a crashed daemon may wait for their own mount, and the
-//! process ends only when they get an answer.
+//! systemd's descriptor store cannot replace the keeper. Threads of a crashed daemon may wait for
+//! their own mount, and the process ends only when they get an answer.
 //!
 //! Invariants:
 //! - Either the keeper or a daemon reads the mount's requests, never both.
-//! - Without a daemon, programs wait for a limited time. The keeper then exits, and their calls return `ENOTCONN`.
+//! - Without a daemon, programs wait for a limited time. The keeper then exits, and their calls
+//!   return `ENOTCONN`.
 //! - A keeper that ends without a daemon leaves a note of the changes that the crash has lost.
-//! - A keeper leaves a list of the units that have got `EIO` from it. They may have failed before the next daemon could see them.
-//! - A keeper may be older than the daemon, so the messages between it and the next daemon never change.
+//! - A keeper leaves a list of the units that have got `EIO` from it. They may have failed before
+//!   the next daemon could see them.
+//! - A keeper may be older than the daemon, so the messages between it and the next daemon never
+//!   change.
 //!
 //! Excludes: the mount state, and which requests wait (`fuse`).
 
@@ -39,16 +43,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// The name of the process. It must not contain "pulsard", or `pkill pulsard` would end the descriptor keepers as well.
+/// The name of the process. It must not contain "pulsard", or `pkill pulsard` would end the
+/// descriptor keepers as well.
 pub const NAME: &str = "pulsar-holder";
 
 const TAKE: u8 = b'T';
 const DONE: u8 = b'D';
-/// The daemon needs the descriptor keeper no more. An older keeper ignores this, and finds that its mount is gone.
+/// The daemon needs the descriptor keeper no more. An older keeper ignores this, and finds that its
+/// mount is gone.
 const RELEASE: u8 = b'R';
-/// How often the descriptor keeper looks at its sockets and at the waiting threads while the mount has no daemon.
+/// How often the descriptor keeper looks at its sockets and at the waiting threads while the mount
+/// has no daemon.
 const TICK: Duration = Duration::from_millis(20);
-/// How long a crashed daemon may take to end before the descriptor keeper fails the requests that may keep it alive.
+/// How long a crashed daemon may take to end before the descriptor keeper fails the requests that
+/// may keep it alive.
 const EXIT_MAX: Duration = Duration::from_secs(5);
 /// How long a daemon waits for a descriptor keeper's answer.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
@@ -69,12 +77,21 @@ impl MountFds {
     }
 
     fn receive(mut socket: &UnixStream) -> io::Result<MountFds> {
-        let descriptor = || socket::receive(socket, &mut [0])?.1.pop().ok_or(io::Error::from(ErrorKind::UnexpectedEof));
+        let descriptor = || {
+            socket::receive(socket, &mut [0])?
+                .1
+                .pop()
+                .ok_or(io::Error::from(ErrorKind::UnexpectedEof))
+        };
         let (fuse, mount_state, mut length) = (descriptor()?, descriptor()?, [0; 4]);
         socket.read_exact(&mut length)?;
         let mut label = vec![0; u32::from_le_bytes(length) as usize];
         socket.read_exact(&mut label)?;
-        Ok(MountFds { fuse, mount_state, label })
+        Ok(MountFds {
+            fuse,
+            mount_state,
+            label,
+        })
     }
 }
 
@@ -104,18 +121,29 @@ fn list_of(socket: &Path) -> PathBuf {
 
 fn named(name: &str) -> Option<Process> {
     let (pid, started) = name.split_once('-')?;
-    Some(Process { pid: pid.parse().ok()?, started: started.parse().ok()? })
+    Some(Process {
+        pid: pid.parse().ok()?,
+        started: started.parse().ok()?,
+    })
 }
 
 fn process_of(socket: &UnixStream) -> Option<Process> {
-    Process::with_pid(nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::PeerCredentials).ok()?.pid())
+    Process::with_pid(
+        nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::PeerCredentials)
+            .ok()?
+            .pid(),
+    )
 }
 
 impl FdKeepers {
     /// The descriptor keepers of the node with these settings.
     pub fn of(settings: &Settings) -> FdKeepers {
         let directory = settings.control.with_extension("holders");
-        FdKeepers { directory, patience_s: settings.hold_s, state_dir: settings.state_dir.clone() }
+        FdKeepers {
+            directory,
+            patience_s: settings.hold_s,
+            state_dir: settings.state_dir.clone(),
+        }
     }
 
     pub(crate) fn are_wanted(&self) -> bool {
@@ -124,7 +152,10 @@ impl FdKeepers {
 
     /// Starts a descriptor keeper, which has no mount until [`FdKeeper::give`].
     pub(crate) fn start(&self) -> io::Result<FdKeeper> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.directory)?;
         let (socket, theirs) = UnixStream::pair()?;
         // This path leads to the running program, even if an upgrade has replaced its file.
         Command::new("/proc/self/exe")
@@ -138,17 +169,21 @@ impl FdKeepers {
         let mut pid = [0; 4];
         socket.set_read_timeout(Some(ANSWER_MAX))?;
         (&socket).read_exact(&mut pid).map_err(silent)?;
-        let process = Process::with_pid(i32::from_ne_bytes(pid)).ok_or_else(|| silent(ErrorKind::NotFound.into()))?;
+        let process = Process::with_pid(i32::from_ne_bytes(pid))
+            .ok_or_else(|| silent(ErrorKind::NotFound.into()))?;
         Ok(FdKeeper { socket, process })
     }
 
     fn sockets(&self) -> impl Iterator<Item = (PathBuf, Process)> {
-        let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(&self.directory)
+            .into_iter()
+            .flatten()
+            .flatten();
         entries.filter_map(|entry| Some((entry.path(), named(entry.file_name().to_str()?)?)))
     }
 
-    /// Connects to the descriptor keepers that a crashed daemon has left. Their mounts wait until this process takes them, or
-    /// ends. This process is connected to the `inherited` ones already.
+    /// Connects to the descriptor keepers that a crashed daemon has left. Their mounts wait until
+    /// this process takes them, or ends. This process is connected to the `inherited` ones already.
     pub(crate) fn find(&self, inherited: &[Process]) -> Vec<(FdKeeper, MountFds)> {
         let connect = |path: &Path, process| {
             let (short, _directory) = short_path(path)?;
@@ -156,8 +191,15 @@ impl FdKeepers {
             socket.set_read_timeout(Some(ANSWER_MAX))?;
             MountFds::receive(&socket).map(|mount_fds| (FdKeeper { socket, process }, mount_fds))
         };
-        let left = self.sockets().filter(|(_, process)| !inherited.contains(process));
-        left.filter_map(|(path, process)| connect(&path, process).map_err(|_| end(&path, process)).ok()).collect()
+        let left = self
+            .sockets()
+            .filter(|(_, process)| !inherited.contains(process));
+        left.filter_map(|(path, process)| {
+            connect(&path, process)
+                .map_err(|_| end(&path, process))
+                .ok()
+        })
+        .collect()
     }
 
     pub(crate) fn exist(&self) -> bool {
@@ -169,20 +211,25 @@ impl FdKeepers {
         fd_keeper.process.alive() && self.directory.join(name_of(fd_keeper.process)).exists()
     }
 
-    /// The units that have got `EIO` from a descriptor keeper, each with the time. Call this after [`FdKeeper::take`].
+    /// The units that have got `EIO` from a descriptor keeper, each with the time. Call this after
+    /// [`FdKeeper::take`].
     pub(crate) fn take_refused_units(&self, fd_keeper: Process) -> BTreeMap<String, Duration> {
         let list = list_of(&self.directory.join(name_of(fd_keeper)));
-        let units = std::fs::read(&list).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let units = std::fs::read(&list)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let _ = std::fs::remove_file(list);
         units.unwrap_or_default()
     }
 
-    /// Ends one descriptor keeper. Call this before its socket closes, or it would begin to read the mount's requests.
+    /// Ends one descriptor keeper. Call this before its socket closes, or it would begin to read
+    /// the mount's requests.
     pub(crate) fn retire(&self, fd_keeper: Process) {
         end(&self.directory.join(name_of(fd_keeper)), fd_keeper);
     }
 
-    /// Like `dismiss`, while no daemon runs. Leaves a note of each loss that their mount states show.
+    /// Like `dismiss`, while no daemon runs. Leaves a note of each loss that their mount states
+    /// show.
     ///
     /// # Errors
     /// If a note cannot be written. The descriptor keepers end nevertheless.
@@ -198,7 +245,8 @@ impl FdKeepers {
 
     /// Ends all descriptor keepers. Mounts without a daemon then return errors.
     pub fn dismiss(&self) {
-        self.sockets().for_each(|(path, process)| end(&path, process));
+        self.sockets()
+            .for_each(|(path, process)| end(&path, process));
         let _ = std::fs::remove_dir(&self.directory);
     }
 }
@@ -221,10 +269,14 @@ impl FdKeeper {
 
     /// The descriptor keeper that the previous daemon has shared.
     pub(crate) fn inherit(name: &str, socket: OwnedFd) -> Option<FdKeeper> {
-        Some(FdKeeper { socket: socket.into(), process: named(name)? })
+        Some(FdKeeper {
+            socket: socket.into(),
+            process: named(name)?,
+        })
     }
 
-    /// Gives a new descriptor keeper a mount that this process serves. Blocks until the keeper is ready.
+    /// Gives a new descriptor keeper a mount that this process serves. Blocks until the keeper is
+    /// ready.
     pub(crate) fn give(&self, mount_fds: &MountFds) -> io::Result<()> {
         mount_fds.send(&self.socket)?;
         self.expect_done()
@@ -235,7 +287,8 @@ impl FdKeeper {
         (&self.socket).read_exact(&mut [0]).map_err(silent)
     }
 
-    /// Blocks until the descriptor keeper has stopped reading the mount's requests and writing its mount state.
+    /// Blocks until the descriptor keeper has stopped reading the mount's requests and writing its
+    /// mount state.
     pub(crate) fn take(&self) -> io::Result<()> {
         (&self.socket).write_all(&[TAKE])?;
         self.expect_done()
@@ -251,13 +304,18 @@ impl FdKeeper {
     }
 }
 
-/// The program `pulsar-holder DIRECTORY SECONDS STATE_DIR`. Its standard input is the socket to the daemon.
+/// The program `pulsar-holder DIRECTORY SECONDS STATE_DIR`. Its standard input is the socket to the
+/// daemon.
 pub fn main() -> io::Result<()> {
     let mut args = std::env::args_os().skip(1);
-    let (Some(directory), Some(seconds)) = (args.next(), args.next().and_then(|text| text.to_str()?.parse().ok())) else {
+    let (Some(directory), Some(seconds)) = (
+        args.next(),
+        args.next().and_then(|text| text.to_str()?.parse().ok()),
+    ) else {
         return Err(io::Error::other("only pulsard starts this program"));
     };
-    // The daemon then has no child to wait for, and signals to its process group miss the descriptor keeper.
+    // The daemon then has no child to wait for, and signals to its process group miss the
+    // descriptor keeper.
     nix::unistd::daemon(false, true)?;
     nix::sys::prctl::set_name(&std::ffi::CString::new(NAME)?)?;
     let daemon = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -267,7 +325,12 @@ pub fn main() -> io::Result<()> {
     let path = Path::new(&directory).join(name_of(process));
     let listener = short_path(&path).and_then(|(short, _directory)| UnixListener::bind(short))?;
     listener.set_nonblocking(true)?;
-    let holding = Holding { mount_fds, listener, path: &path, patience: Duration::from_secs(seconds) };
+    let holding = Holding {
+        mount_fds,
+        listener,
+        path: &path,
+        patience: Duration::from_secs(seconds),
+    };
     let held = holding.run(daemon);
     // The socket stays until the note exists, so a daemon that starts now finds one of them.
     if held.is_err()
@@ -305,7 +368,8 @@ impl Holding<'_> {
             if heard.ends_with(&[RELEASE]) {
                 return Ok(());
             }
-            let mut held_requests = HeldRequests::open(&self.mount_fds.fuse, &self.mount_fds.mount_state, &suspects)?;
+            let mut held_requests =
+                HeldRequests::open(&self.mount_fds.fuse, &self.mount_fds.mount_state, &suspects)?;
             let mut refused = BlockedUnits::default();
             daemon = self.wait(&mut held_requests, process, &mut refused)?;
             if !refused.units.is_empty() {
@@ -316,7 +380,8 @@ impl Holding<'_> {
         }
     }
 
-    /// Tends the requests until a daemon takes the mount. Time does not count while a daemon is connected.
+    /// Tends the requests until a daemon takes the mount. Time does not count while a daemon is
+    /// connected.
     fn wait(
         &self,
         held_requests: &mut HeldRequests,
@@ -332,7 +397,10 @@ impl Holding<'_> {
             while clock.now().since(began) < TICK {
                 held_requests.listen(TICK)?;
                 let groups = held_requests.take_refused_groups();
-                groups.iter().filter_map(|group| units::unit_of(group)).for_each(|unit| refused.add_at(unit, units::now()));
+                groups
+                    .iter()
+                    .filter_map(|group| units::unit_of(group))
+                    .for_each(|unit| refused.add_at(unit, units::now()));
             }
             match next.take().or_else(|| self.greet()) {
                 Some(mut daemon) => match daemon.read(&mut [0]) {
@@ -342,16 +410,25 @@ impl Holding<'_> {
                 },
                 None => waited += clock.now().since(began),
             }
-            if crashed.take_if(|_| waited >= EXIT_MAX).is_some_and(Process::alive) {
+            if crashed
+                .take_if(|_| waited >= EXIT_MAX)
+                .is_some_and(Process::alive)
+            {
                 held_requests.clear();
             }
         }
-        Err(io::Error::other("pulsard has not come back, so its mount returns errors from now on"))
+        Err(io::Error::other(
+            "pulsard has not come back, so its mount returns errors from now on",
+        ))
     }
 
     /// Sends the mount's descriptors to a daemon that has connected.
     fn greet(&self) -> Option<UnixStream> {
         let (daemon, _) = self.listener.accept().ok()?;
-        self.mount_fds.send(&daemon).and_then(|()| daemon.set_nonblocking(true)).ok().map(|()| daemon)
+        self.mount_fds
+            .send(&daemon)
+            .and_then(|()| daemon.set_nonblocking(true))
+            .ok()
+            .map(|()| daemon)
     }
 }

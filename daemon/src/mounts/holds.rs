@@ -1,6 +1,7 @@
 //! Gives each served mount a descriptor keeper, and replaces a keeper that has ended.
 //!
-//! Invariant: a mount never has two keepers, and never one with an outdated mount state while the daemon takes its requests.
+//! Invariant: a mount never has two keepers, and never one with an outdated mount state while the
+//! daemon takes its requests.
 
 use super::fd_keeper::{FdKeeper, MountFds, NAME};
 use super::{Mounts, Remembered};
@@ -30,7 +31,8 @@ pub(crate) struct Hold {
     is_missed: bool,
 }
 
-/// While this exists, no mount begins to take requests, and no descriptor keeper starts. The key is the mount's number.
+/// While this exists, no mount begins to take requests, and no descriptor keeper starts. The key is
+/// the mount's number.
 pub(crate) type Holds = OwnedMutexGuard<BTreeMap<u64, Hold>>;
 
 impl Mounts {
@@ -38,8 +40,8 @@ impl Mounts {
         self.holds.clone().lock_owned().await
     }
 
-    /// Keeps a mount's descriptor keeper after a crash. A restart starts another one, from the new program. The mount also works
-    /// without one.
+    /// Keeps a mount's descriptor keeper after a crash. A restart starts another one, from the new
+    /// program. The mount also works without one.
     pub(super) fn hold(
         &self,
         mounted: &Remembered,
@@ -49,7 +51,13 @@ impl Mounts {
         has_crashed: bool,
     ) -> Hold {
         mount_state.sign(*SIGNATURE);
-        let mut hold = Hold { mounted: mounted.clone(), fuse, mount_state, fd_keeper, is_missed: false };
+        let mut hold = Hold {
+            mounted: mounted.clone(),
+            fuse,
+            mount_state,
+            fd_keeper,
+            is_missed: false,
+        };
         if !has_crashed && let Err(e) = self.renew(&mut hold) {
             self.report_unheld(&hold, &e);
         }
@@ -57,23 +65,40 @@ impl Mounts {
     }
 
     fn renew(&self, hold: &mut Hold) -> io::Result<()> {
-        // The slow step comes first, so that the mount is without a descriptor keeper only for a moment.
-        let mount_state = hold.mount_state.share().filter(|_| self.fd_keepers.are_wanted());
-        let started = mount_state.map(|mount_state| (block_in_place(|| self.fd_keepers.start()), mount_state));
+        // The slow step comes first, so that the mount is without a descriptor keeper only for a
+        // moment.
+        let mount_state = hold
+            .mount_state
+            .share()
+            .filter(|_| self.fd_keepers.are_wanted());
+        let started = mount_state
+            .map(|mount_state| (block_in_place(|| self.fd_keepers.start()), mount_state));
         if let Some(previous) = hold.fd_keeper.take() {
             self.fd_keepers.retire(previous.process());
         }
-        let Some((fd_keeper, mount_state)) = started else { return Ok(()) };
-        let (fd_keeper, mount_fds) =
-            (fd_keeper?, MountFds { fuse: hold.fuse.try_clone()?, mount_state, label: serde_json::to_vec(&hold.mounted)? });
-        block_in_place(|| fd_keeper.give(&mount_fds)).inspect_err(|_| self.fd_keepers.retire(fd_keeper.process()))?;
+        let Some((fd_keeper, mount_state)) = started else {
+            return Ok(());
+        };
+        let (fd_keeper, mount_fds) = (
+            fd_keeper?,
+            MountFds {
+                fuse: hold.fuse.try_clone()?,
+                mount_state,
+                label: serde_json::to_vec(&hold.mounted)?,
+            },
+        );
+        block_in_place(|| fd_keeper.give(&mount_fds))
+            .inspect_err(|_| self.fd_keepers.retire(fd_keeper.process()))?;
         hold.fd_keeper = Some(fd_keeper);
         Ok(())
     }
 
     fn report_unheld(&self, hold: &Hold, error: &io::Error) {
         let dir = hold.mounted.dir.display();
-        let text = format!("open files in {dir} will not survive a crash of pulsard until it can start a {NAME}: {error}");
+        let text = format!(
+            "open files in {dir} will not survive a crash of pulsard until it can start a {NAME}: \
+             {error}"
+        );
         self.events().add(Kind::Mount, true, text);
     }
 
@@ -82,8 +107,12 @@ impl Mounts {
         loop {
             tokio::time::sleep(LOOK).await;
             for hold in self.holds().await.values_mut() {
-                let is_missing = hold.fd_keeper.as_ref().is_none_or(|fd_keeper| !self.fd_keepers.has(fd_keeper));
-                // Commands end the descriptor keepers just before the daemon, so it takes two looks to miss one.
+                let is_missing = hold
+                    .fd_keeper
+                    .as_ref()
+                    .is_none_or(|fd_keeper| !self.fd_keepers.has(fd_keeper));
+                // Commands end the descriptor keepers just before the daemon, so it takes two looks
+                // to miss one.
                 let was_missed = std::mem::replace(&mut hold.is_missed, is_missing);
                 if !(is_missing && was_missed) {
                     continue;
@@ -92,7 +121,10 @@ impl Mounts {
                 match self.renew(hold) {
                     Ok(()) if hold.fd_keeper.is_some() => {
                         hold.is_missed = false;
-                        let text = format!("{} had lost its {NAME}, and has a new one", hold.mounted.dir.display());
+                        let text = format!(
+                            "{} had lost its {NAME}, and has a new one",
+                            hold.mounted.dir.display()
+                        );
                         self.events().add(Kind::Mount, false, text);
                     }
                     Err(e) if had_one => self.report_unheld(hold, &e),
@@ -102,7 +134,8 @@ impl Mounts {
         }
     }
 
-    /// Keeps all mounts with their descriptor keepers, if this daemon has served none yet. It can then end without any loss.
+    /// Keeps all mounts with their descriptor keepers, if this daemon has served none yet. It can
+    /// then end without any loss.
     pub(crate) async fn leave_untouched(&self) -> Option<Holds> {
         let holds = self.holds().await;
         let state = self.state.lock();

@@ -1,6 +1,7 @@
 //! Carries the mounts inside a Pulsar mount across a stop and a start.
 //!
-//! Invariant: the new mount is read-only until its inner mounts are back, so that no program writes below them.
+//! Invariant: the new mount is read-only until its inner mounts are back, so that no program writes
+//! below them.
 //!
 //! Excludes: the process that has them meanwhile (`anchor`).
 
@@ -19,7 +20,9 @@ pub(super) fn nests(mut mounts: Vec<Remembered>) -> Vec<Vec<Remembered>> {
     let mut nests: Vec<Vec<Remembered>> = Vec::new();
     for mounted in mounts {
         match nests.last_mut() {
-            Some(nest) if nest.iter().any(|outer| mounted.dir.starts_with(&outer.dir)) => nest.push(mounted),
+            Some(nest) if nest.iter().any(|outer| mounted.dir.starts_with(&outer.dir)) => {
+                nest.push(mounted)
+            }
             _ => nests.push(vec![mounted]),
         }
     }
@@ -34,29 +37,47 @@ impl Mounts {
     /// Gives the inner mounts of mounts that are still served to anchors.
     pub(super) async fn keep_inner(&self, dirs: Vec<&Path>) {
         let mut starting = tokio::task::JoinSet::new();
-        for dir in dirs.into_iter().filter(|dir| table::inner(dir).is_ok_and(|inner| !inner.is_empty())) {
+        for dir in dirs
+            .into_iter()
+            .filter(|dir| table::inner(dir).is_ok_and(|inner| !inner.is_empty()))
+        {
             let (anchor, dir) = (self.anchor(dir), dir.to_owned());
             starting.spawn(async move {
-                if let Err(e) = tokio::time::timeout(ENDING, anchor.start()).await.unwrap_or_else(|late| Err(late.into())) {
-                    tracing::warn!("the mounts inside {} will not survive this stop: {e}", dir.display());
+                if let Err(e) = tokio::time::timeout(ENDING, anchor.start())
+                    .await
+                    .unwrap_or_else(|late| Err(late.into()))
+                {
+                    tracing::warn!(
+                        "the mounts inside {} will not survive this stop: {e}",
+                        dir.display()
+                    );
                 }
             });
         }
         starting.join_all().await;
     }
 
-    /// Puts the inner mounts into a new mount, which then gets its options. Reports those that the dead mount had `before`, and
-    /// that are gone.
-    pub(super) async fn restore_inner(&self, dir: &Path, options: &MountOptions, before: BTreeSet<PathBuf>) -> Outcome<()> {
+    /// Puts the inner mounts into a new mount, which then gets its options. Reports those that the
+    /// dead mount had `before`, and that are gone.
+    pub(super) async fn restore_inner(
+        &self,
+        dir: &Path,
+        options: &MountOptions,
+        before: BTreeSet<PathBuf>,
+    ) -> Outcome<()> {
         let anchor = self.anchor(dir);
         if anchor.was_started() {
             if let Err(e) = anchor.attach().await {
                 tracing::warn!("cannot restore the mounts inside {}: {e}", dir.display());
             }
-            tokio::task::block_in_place(|| fuse::remount(dir, &options.parsed)).context(|| "it stays read-only".into())?;
+            tokio::task::block_in_place(|| fuse::remount(dir, &options.parsed))
+                .context(|| "it stays read-only".into())?;
         }
         for gone in before.difference(&table::inner(dir)?) {
-            let text = format!("the mount on {gone:?} is gone, and programs see the directory below it; mount it again");
+            let text = format!(
+                "the mount on {gone:?} is gone, and programs see the directory below it; mount it \
+                 again"
+            );
             self.events().add(Kind::Mount, true, text);
         }
         Ok(())

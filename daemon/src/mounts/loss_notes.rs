@@ -1,8 +1,8 @@
 //! The notes of losses in the state directory.
 //!
-//! Only the daemon writes the node's record of losses. While none runs, a descriptor keeper or a command that learns of a loss
-//! leaves a *note*. The next daemon moves the notes into its record. A daemon that cannot write the record before it stops leaves
-//! notes beside its socket.
+//! Only the daemon writes the node's record of losses. While none runs, a descriptor keeper or a
+//! command that learns of a loss leaves a *note*. The next daemon moves the notes into its record.
+//! A daemon that cannot write the record before it stops leaves notes beside its socket.
 
 use super::Remembered;
 use super::fd_keeper::MountFds;
@@ -38,34 +38,67 @@ fn now_ms() -> u64 {
 
 impl Note {
     fn new(identity: &str, loss: Loss) -> Note {
-        Note { key: cluster::ids::hex(&blake3::hash(identity.as_bytes()).as_bytes()[..8]), loss }
+        Note {
+            key: cluster::ids::hex(&blake3::hash(identity.as_bytes()).as_bytes()[..8]),
+            loss,
+        }
     }
 
     /// A loss whose extent nobody knows.
     pub fn unbounded(cause: Cause) -> Note {
-        Note::new(&wall_ns().to_string(), Loss { time_ms: now_ms(), cause, ..Loss::default() })
+        Note::new(
+            &wall_ns().to_string(),
+            Loss {
+                time_ms: now_ms(),
+                cause,
+                ..Loss::default()
+            },
+        )
     }
 
     /// The loss that the mount state of a crashed daemon shows, if any.
     pub(crate) fn of(mount_fds: &MountFds) -> Option<Note> {
         let mounted = serde_json::from_slice::<Remembered>(&mount_fds.label);
-        let (Ok(mounted), Ok(mount_state)) = (mounted, MountState::open(mount_fds.mount_state.as_fd())) else {
+        let (Ok(mounted), Ok(mount_state)) =
+            (mounted, MountState::open(mount_fds.mount_state.as_fd()))
+        else {
             return Some(Note::unbounded(Cause::Crash));
         };
         let unsaved = mount_state.unsaved();
-        let file =
-            |(ino, generation): (&u64, &Option<u64>)| LostFile { inode: *ino, generation: *generation, ..LostFile::default() };
-        let loss = Loss::of(now_ms(), Cause::Crash, &mounted.fs, unsaved.iter().map(file).collect());
-        // A daemon crashes only once, and all its mount states of a file system have the same inodes.
-        let identity = format!("{} {} {:?}", mounted.fs, mount_state.signature(), unsaved.keys());
+        let file = |(ino, generation): (&u64, &Option<u64>)| LostFile {
+            inode: *ino,
+            generation: *generation,
+            ..LostFile::default()
+        };
+        let loss = Loss::of(
+            now_ms(),
+            Cause::Crash,
+            &mounted.fs,
+            unsaved.iter().map(file).collect(),
+        );
+        // A daemon crashes only once, and all its mount states of a file system have the same
+        // inodes.
+        let identity = format!(
+            "{} {} {:?}",
+            mounted.fs,
+            mount_state.signature(),
+            unsaved.keys()
+        );
         (!unsaved.is_empty()).then(|| Note::new(&identity, loss))
     }
 
     /// Leaves this note for the next daemon.
     pub fn leave(&self, state_dir: &Path) -> io::Result<()> {
         let directory = state_dir.join(NOTES);
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-        write_atomically(&directory.join(&self.key).with_extension("json"), &serde_json::to_vec(self)?, 0o600)?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&directory)?;
+        write_atomically(
+            &directory.join(&self.key).with_extension("json"),
+            &serde_json::to_vec(self)?,
+            0o600,
+        )?;
         std::fs::File::open(state_dir)?.sync_all()
     }
 
@@ -83,13 +116,24 @@ fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
 
 /// The notes with their files, oldest first. A damaged note still reports a loss.
 fn read_notes(settings: &Settings) -> Vec<(PathBuf, Note)> {
-    let places = [settings.state_dir.join(NOTES), spare_dir(settings).join(NOTES)];
-    let files = places.into_iter().flat_map(std::fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    let places = [
+        settings.state_dir.join(NOTES),
+        spare_dir(settings).join(NOTES),
+    ];
+    let files = places
+        .into_iter()
+        .flat_map(std::fs::read_dir)
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     let note = |file: PathBuf| {
         let damaged = |_| Note::new(&file.to_string_lossy(), Loss::default());
         (file.clone(), read(&file).unwrap_or_else(damaged))
     };
-    let mut notes: Vec<_> = files.filter(|file| file.extension().is_some_and(|end| end == "json")).map(note).collect();
+    let mut notes: Vec<_> = files
+        .filter(|file| file.extension().is_some_and(|end| end == "json"))
+        .map(note)
+        .collect();
     notes.sort_by_key(|(_, note)| note.loss.time_ms);
     notes
 }
@@ -111,23 +155,46 @@ fn spare_dir(settings: &Settings) -> PathBuf {
 /// Leaves notes of those losses that the stored record lacks.
 fn leave_spare_notes(settings: &Settings, losses: Vec<Loss>) -> io::Result<()> {
     let newest = stored(settings).iter().map(|loss| loss.time_ms).max();
-    let mut missing = losses.into_iter().filter(|loss| Some(loss.time_ms) > newest);
-    missing.try_for_each(|loss| Note::new(&loss.time_ms.to_string(), loss).leave(&spare_dir(settings)))
+    let mut missing = losses
+        .into_iter()
+        .filter(|loss| Some(loss.time_ms) > newest);
+    missing
+        .try_for_each(|loss| Note::new(&loss.time_ms.to_string(), loss).leave(&spare_dir(settings)))
 }
 
-/// Gives a node the losses of earlier daemons. `held` come from the mount states in the descriptor keepers.
+/// Gives a node the losses of earlier daemons. `held` come from the mount states in the descriptor
+/// keepers.
 pub(crate) async fn hand_to(node: &Arc<Node>, settings: &Settings, name: &str, held: Vec<Note>) {
     let (files, left): (Vec<_>, Vec<_>) = read_notes(settings).into_iter().unzip();
-    let remove = move || files.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
-    let found = left.into_iter().chain(held).map(|Note { key, loss }| (key, loss)).collect();
-    node.keep_losses(name, found, Box::pin(async { drop(tokio::task::spawn_blocking(remove).await) })).await;
+    let remove = move || {
+        files
+            .into_iter()
+            .for_each(|file| drop(std::fs::remove_file(file)))
+    };
+    let found = left
+        .into_iter()
+        .chain(held)
+        .map(|Note { key, loss }| (key, loss))
+        .collect();
+    node.keep_losses(
+        name,
+        found,
+        Box::pin(async { drop(tokio::task::spawn_blocking(remove).await) }),
+    )
+    .await;
 }
 
-/// Saves a node's losses before the daemon exits. `pulsar stop` and the next daemon must find them even if the record fails.
+/// Saves a node's losses before the daemon exits. `pulsar stop` and the next daemon must find them
+/// even if the record fails.
 pub(crate) async fn save_at_last(node: &Node, settings: &Settings) {
-    let (Some(losses), settings) = (node.save_losses().await, settings.clone()) else { return };
+    let (Some(losses), settings) = (node.save_losses().await, settings.clone()) else {
+        return;
+    };
     let leaving = tokio::task::spawn_blocking(move || leave_spare_notes(&settings, losses));
-    if !matches!(tokio::time::timeout(LEAVE_TIME_MAX, leaving).await, Ok(Ok(Ok(())))) {
+    if !matches!(
+        tokio::time::timeout(LEAVE_TIME_MAX, leaving).await,
+        Ok(Ok(Ok(())))
+    ) {
         tracing::error!("this node keeps no record of its last losses");
     }
 }

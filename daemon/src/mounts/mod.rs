@@ -1,8 +1,9 @@
 //! The mounts that this daemon serves. When it starts, it replaces those that the last daemon left.
 //!
-//! Invariant: the daemon never unmounts. However it exits, its mounts stay and return errors (`ENOTCONN`) until the next daemon
-//! replaces them. Otherwise programs would write into the directories below. Users unmount, with `umount` or [`take_away`].
-//! A `restart` hands the mounts over alive, and after a `crash` their descriptor keepers keep them alive.
+//! Invariant: the daemon never unmounts. However it exits, its mounts stay and return errors
+//! (`ENOTCONN`) until the next daemon replaces them. Otherwise programs would write into the
+//! directories below. Users unmount, with `umount` or [`take_away`]. A `restart` hands the mounts
+//! over alive, and after a `crash` their descriptor keepers keep them alive.
 
 pub mod anchor;
 pub mod attacher;

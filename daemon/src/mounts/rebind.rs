@@ -1,9 +1,11 @@
-//! `pulsar-rebind`: a short process that replaces the dead bind mounts of a restored mount, in all mount namespaces.
+//! `pulsar-rebind`: a short process that replaces the dead bind mounts of a restored mount, in all
+//! mount namespaces.
 //!
 //! The daemon cannot do that itself, because each step needs replies of its own mount.
 //!
 //! Invariants:
-//! - A new bind shows the inode that the dead one has shown, with the same flags. No step follows a symbolic link.
+//! - A new bind shows the inode that the dead one has shown, with the same flags. No step follows a
+//!   symbolic link.
 //! - The owner of a user namespace cannot remove these flags.
 //! - Something is mounted on the directory at every moment.
 //!
@@ -18,7 +20,9 @@ use nix::libc;
 use nix::sched::{CloneFlags, unshare};
 use node::failure::{Context, Outcome, bail};
 use node::report::events::Kind;
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx};
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx,
+};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -54,26 +58,62 @@ struct Order {
 impl Mounts {
     /// Replaces the binds that a dead mount had. Reports those that stay dead.
     pub(super) async fn rebind(&self, mounted: &Remembered, dead: Device, binds: Vec<Bind>) {
-        let live = mounted_at(&mounted.dir).ok().flatten().filter(|live| live.name() == mounted.fs && !binds.is_empty());
-        let Some(Device(major, minor)) = live.map(|live| live.device) else { return };
-        let order = Order { dir: mounted.dir.clone(), live: (major, minor), dead: (dead.0, dead.1), binds };
-        let tell = |text: String| self.events().add(Kind::Mount, true, text + "; restart its container, or bind it again");
+        let live = mounted_at(&mounted.dir)
+            .ok()
+            .flatten()
+            .filter(|live| live.name() == mounted.fs && !binds.is_empty());
+        let Some(Device(major, minor)) = live.map(|live| live.device) else {
+            return;
+        };
+        let order = Order {
+            dir: mounted.dir.clone(),
+            live: (major, minor),
+            dead: (dead.0, dead.1),
+            binds,
+        };
+        let tell = |text: String| {
+            self.events().add(
+                Kind::Mount,
+                true,
+                text + "; restart its container, or bind it again",
+            )
+        };
         let run = async {
             let mut command = tokio::process::Command::from(command());
             let mut child = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-            let (mut input, output) = child.stdin.take().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
-            input.write_all(&postcard::to_allocvec(&order).map_err(io::Error::other)?).await?;
+            let (mut input, output) = child
+                .stdin
+                .take()
+                .zip(child.stdout.take())
+                .ok_or(io::ErrorKind::BrokenPipe)?;
+            input
+                .write_all(&postcard::to_allocvec(&order).map_err(io::Error::other)?)
+                .await?;
             drop(input);
             let (mut lines, mut told) = (BufReader::new(output).lines(), 0);
             while let Some(line) = lines.next_line().await? {
                 told += 1;
-                if told <= EVENTS_MAX { tell(line) } else { tracing::warn!("{line}") }
+                if told <= EVENTS_MAX {
+                    tell(line)
+                } else {
+                    tracing::warn!("{line}")
+                }
             }
             let status = child.wait().await?;
-            if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) }
+            if status.success() {
+                Ok(())
+            } else {
+                Err(io::Error::other(status.to_string()))
+            }
         };
-        if let Err(e) = tokio::time::timeout(TIME_MAX, run).await.unwrap_or_else(|late| Err(late.into())) {
-            tell(format!("a bind mount of {} may still return errors, because {NAME} has failed ({e})", mounted.dir.display()));
+        if let Err(e) = tokio::time::timeout(TIME_MAX, run)
+            .await
+            .unwrap_or_else(|late| Err(late.into()))
+        {
+            tell(format!(
+                "a bind mount of {} may still return errors, because {NAME} has failed ({e})",
+                mounted.dir.display()
+            ));
         }
     }
 }
@@ -84,20 +124,29 @@ fn command() -> Command {
     command
 }
 
-/// The program `pulsar-rebind`. It reads its order from standard input, and prints a line for each bind that stays dead.
+/// The program `pulsar-rebind`. It reads its order from standard input, and prints a line for each
+/// bind that stays dead.
 pub fn main() -> Outcome<()> {
     let (mut input, what) = (Vec::new(), || "only pulsard starts this program".into());
     if io::stdin().read_to_end(&mut input).context(what)? == 0 {
         return Ok(());
     }
     let mut order: Order = postcard::from_bytes(&input).context(what)?;
-    let (binds, order, mut late) = (std::mem::take(&mut order.binds), Arc::new(order), Vec::new());
+    let (binds, order, mut late) = (
+        std::mem::take(&mut order.binds),
+        Arc::new(order),
+        Vec::new(),
+    );
     for bind in binds {
         let (order, (is_running, ended)) = (order.clone(), mpsc::channel::<()>());
         std::thread::spawn(move || {
             // A container may have ended meanwhile.
             if let Some(e) = order.renew(&bind).err().filter(|_| bind.has_user()) {
-                let _ = writeln!(io::stdout(), "the bind mount on {} still returns errors: {e}", bind.describe());
+                let _ = writeln!(
+                    io::stdout(),
+                    "the bind mount on {} still returns errors: {e}",
+                    bind.describe()
+                );
             }
             drop(is_running);
         });
@@ -109,10 +158,22 @@ pub fn main() -> Outcome<()> {
     Ok(())
 }
 
-/// Opens a path, and reads what the kernel has cached about it. A dead mount at its end gets no request.
+/// Opens a path, and reads what the kernel has cached about it. A dead mount at its end gets no
+/// request.
 fn open(dir: impl AsFd, path: &Path, how: ResolveFlags) -> io::Result<(OwnedFd, Statx)> {
-    let found = openat2(dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), how | ResolveFlags::NO_SYMLINKS)?;
-    let facts = statx(&found, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::TYPE)?;
+    let found = openat2(
+        dir,
+        path,
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        how | ResolveFlags::NO_SYMLINKS,
+    )?;
+    let facts = statx(
+        &found,
+        "",
+        AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+        StatxFlags::INO | StatxFlags::TYPE,
+    )?;
     Ok((found, facts))
 }
 
@@ -121,15 +182,29 @@ fn device(facts: &Statx) -> (u32, u32) {
 }
 
 fn copy(dir: impl AsFd, path: &str) -> rustix::io::Result<OwnedFd> {
-    open_tree(dir, path, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH)
+    open_tree(
+        dir,
+        path,
+        OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_EMPTY_PATH,
+    )
 }
 
 impl Order {
     fn renew(&self, bind: &Bind) -> Outcome<()> {
         let (pid, unreachable) = (bind.pid, || "no path leads to it".into());
         let namespace = File::open(format!("/proc/{pid}/ns/mnt")).context(unreachable)?;
-        let root = rustix::fs::open(format!("/proc/{pid}/root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-        let (target, old) = match open(root.context(unreachable)?, Path::new(&bind.dir), ResolveFlags::IN_ROOT) {
+        let root = rustix::fs::open(
+            format!("/proc/{pid}/root"),
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+        );
+        let (target, old) = match open(
+            root.context(unreachable)?,
+            Path::new(&bind.dir),
+            ResolveFlags::IN_ROOT,
+        ) {
             // Another mount hides it, as in a service with a private /tmp.
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             found => found.context(unreachable)?,
@@ -140,13 +215,19 @@ impl Order {
         let gone = || "its source is gone".into();
         let (mount, _) = open(CWD, &self.dir, ResolveFlags::empty()).context(gone)?;
         let inside = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
-        let (source, new) = open(mount, &Path::new(".").join(&bind.source), inside).context(gone)?;
+        let (source, new) =
+            open(mount, &Path::new(".").join(&bind.source), inside).context(gone)?;
         let flags = Flags::among(&bind.flags);
         // The kernel changes a mount only for a caller in its namespace.
         let its_namespace = PathBuf::from(format!("/proc/self/fd/{}", namespace.as_raw_fd()));
         if device(&old) == self.live {
-            // The kernel has passed a new mount on to this namespace, but with the flags of the original.
-            let restore = || flags.apply(&target, 0).context(|| "the kernel refuses the old ones".into());
+            // The kernel has passed a new mount on to this namespace, but with the flags of the
+            // original.
+            let restore = || {
+                flags
+                    .apply(&target, 0)
+                    .context(|| "the kernel refuses the old ones".into())
+            };
             if new.stx_ino == old.stx_ino
                 && let Err(e) = in_namespace(Some(&its_namespace), restore)
             {
@@ -163,40 +244,82 @@ impl Order {
         let what = || "the kernel refuses a new one".into();
         let mut mount = copy(source, "").context(what)?;
         // No mount of a container may appear in the node's own mount.
-        flags.apply(&mount, if bind.receives_mounts { libc::MS_SLAVE } else { libc::MS_PRIVATE }).context(what)?;
+        flags
+            .apply(
+                &mount,
+                if bind.receives_mounts {
+                    libc::MS_SLAVE
+                } else {
+                    libc::MS_PRIVATE
+                },
+            )
+            .context(what)?;
         if procfs::has_other_owner(&namespace).context(what)? {
-            mount = lock_flags(&mount, FileType::from_raw_mode(new.stx_mode.into()).is_dir())?;
+            mount = lock_flags(
+                &mount,
+                FileType::from_raw_mode(new.stx_mode.into()).is_dir(),
+            )?;
         }
         let descriptors = File::open("/proc/self/fd").context(what)?;
-        in_namespace(Some(&its_namespace), || replace(&target, &mount, flags, &descriptors).context(what))
+        in_namespace(Some(&its_namespace), || {
+            replace(&target, &mount, flags, &descriptors).context(what)
+        })
     }
 }
 
-/// Copies a mount so that nobody can remove its flags. The kernel locks them when it copies a namespace of another owner.
+/// Copies a mount so that nobody can remove its flags. The kernel locks them when it copies a
+/// namespace of another owner.
 fn lock_flags(mount: &OwnedFd, is_directory: bool) -> Outcome<OwnedFd> {
     let (mut command, what) = (command(), || "pulsard cannot lock its flags".into());
     // SAFETY: the closure makes one system call, and allocates nothing.
-    unsafe { command.pre_exec(|| Ok(unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?)) };
+    unsafe {
+        command.pre_exec(|| {
+            Ok(unshare(
+                CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS,
+            )?)
+        })
+    };
     // This process only lends its namespace, from which no mount spreads. It ends with its input.
     let mut lender = command.spawn().context(what)?;
-    let locked = in_namespace(Some(Path::new(&format!("/proc/{}/ns/mnt", lender.id()))), || {
-        let place = if is_directory { "/dev" } else { "/dev/null" };
-        move_mount(mount, "", CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).context(what)?;
-        unshare(CloneFlags::CLONE_NEWNS).context(what)?;
-        copy(CWD, place).context(what)
-    });
+    let locked = in_namespace(
+        Some(Path::new(&format!("/proc/{}/ns/mnt", lender.id()))),
+        || {
+            let place = if is_directory { "/dev" } else { "/dev/null" };
+            move_mount(
+                mount,
+                "",
+                CWD,
+                place,
+                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+            )
+            .context(what)?;
+            unshare(CloneFlags::CLONE_NEWNS).context(what)?;
+            copy(CWD, place).context(what)
+        },
+    );
     let _ = lender.wait();
     locked
 }
 
-/// Puts a mount in the place of a dead one. The `/proc` of this namespace may be forged, so the caller opens `/proc/self/fd`.
+/// Puts a mount in the place of a dead one. The `/proc` of this namespace may be forged, so the
+/// caller opens `/proc/self/fd`.
 fn replace(dead: &OwnedFd, mount: &OwnedFd, flags: Flags, descriptors: &File) -> io::Result<()> {
-    let by_descriptors = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    if move_mount(mount, "", dead, "", by_descriptors | MoveMountFlags::MOVE_MOUNT_BENEATH).is_ok() {
+    let by_descriptors =
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    if move_mount(
+        mount,
+        "",
+        dead,
+        "",
+        by_descriptors | MoveMountFlags::MOVE_MOUNT_BENEATH,
+    )
+    .is_ok()
+    {
         rustix::process::fchdir(descriptors)?;
         return Ok(unmount(dead.as_raw_fd().to_string(), UnmountFlags::DETACH)?);
     }
-    // Before Linux 6.5, the dead mount stays below. It must not pass the new one on to binds with other flags.
+    // Before Linux 6.5, the dead mount stays below. It must not pass the new one on to binds with
+    // other flags.
     flags.apply(dead, libc::MS_PRIVATE)?;
     Ok(move_mount(mount, "", dead, "", by_descriptors)?)
 }

@@ -1,7 +1,8 @@
 //! The record of the mounts, in the state directory.
 //!
 //! Invariants:
-//! - The record names every mount that is served or must be served again, so that the next daemon finds the dead mounts.
+//! - The record names every mount that is served or must be served again, so that the next daemon
+//!   finds the dead mounts.
 //! - A record from before the last boot is stale, because fstab mounts again at boot.
 
 use super::{Mounts, Source, table};
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Stands for the device number of a mount in another namespace. The next daemon does not restore it there.
+/// Stands for the device number of a mount in another namespace. The next daemon does not restore
+/// it there.
 pub(super) const ELSEWHERE: &str = "elsewhere";
 
 /// A mount in the record.
@@ -22,8 +24,8 @@ pub(crate) struct Remembered {
     pub fs: String,
     pub dir: PathBuf,
     pub options: Vec<String>,
-    /// `major:minor`, which identifies a dead mount as ours. Empty while the daemon is about to replace it: then any mount of
-    /// this file system matches.
+    /// `major:minor`, which identifies a dead mount as ours. Empty while the daemon is about to
+    /// replace it: then any mount of this file system matches.
     pub device: String,
     /// The same for the dead mount that an older kernel keeps below it.
     #[serde(default)]
@@ -33,10 +35,21 @@ pub(crate) struct Remembered {
 impl Remembered {
     /// Describes a mount that has just reached its directory.
     pub(super) fn find(fs: &str, dir: &Path, options: Vec<String>) -> Outcome<Remembered> {
-        let here = table::mounted()?.into_iter().filter(|there| there.dir == dir && there.name() == fs);
-        let device = table::mounted_at(dir)?.map_or_else(|| ELSEWHERE.into(), |there| there.device.to_string());
-        let below = here.map(|there| there.device.to_string()).rfind(|other| *other != device);
-        Ok(Remembered { fs: fs.into(), dir: dir.to_path_buf(), options, device, below })
+        let here = table::mounted()?
+            .into_iter()
+            .filter(|there| there.dir == dir && there.name() == fs);
+        let device = table::mounted_at(dir)?
+            .map_or_else(|| ELSEWHERE.into(), |there| there.device.to_string());
+        let below = here
+            .map(|there| there.device.to_string())
+            .rfind(|other| *other != device);
+        Ok(Remembered {
+            fs: fs.into(),
+            dir: dir.to_path_buf(),
+            options,
+            device,
+            below,
+        })
     }
 
     pub(super) fn source(&self) -> Source<'_> {
@@ -45,7 +58,8 @@ impl Remembered {
 
     /// Whether this is the mount that the last daemon left.
     pub(super) fn is(&self, there: &Mounted) -> bool {
-        there.name() == self.fs && (self.device.is_empty() || self.device == there.device.to_string())
+        there.name() == self.fs
+            && (self.device.is_empty() || self.device == there.device.to_string())
     }
 
     /// Whether both entries describe one mount, whatever its options.
@@ -63,7 +77,8 @@ impl Remembered {
 pub(crate) struct Record {
     boot: String,
     pub(super) mounts: Vec<Remembered>,
-    /// Whether the daemon leaves its mounts in place on exit. Older daemons did not, so the next daemon recreates their mounts.
+    /// Whether the daemon leaves its mounts in place on exit. Older daemons did not, so the next
+    /// daemon recreates their mounts.
     #[serde(default)]
     pub(super) stay: bool,
     /// The mounts that had mounts inside at the last stop (`binds::nested`).
@@ -75,12 +90,23 @@ impl Record {
     /// Reads the record. `None` if there is none, or if it is stale.
     pub(super) fn read(file: &Path) -> Option<Record> {
         let text = std::fs::read(file).ok()?;
-        let damaged = |e: &_| tracing::warn!("{} is damaged ({e}): pulsard does not restore its mounts", file.display());
-        let mut record = serde_json::from_slice::<Record>(&text).inspect_err(damaged).ok()?;
+        let damaged = |e: &_| {
+            tracing::warn!(
+                "{} is damaged ({e}): pulsard does not restore its mounts",
+                file.display()
+            )
+        };
+        let mut record = serde_json::from_slice::<Record>(&text)
+            .inspect_err(damaged)
+            .ok()?;
         // A mount in another namespace can have the same directory as one here.
         let mut seen = BTreeSet::new();
-        record.mounts.sort_by_key(|mounted| mounted.device == ELSEWHERE);
-        record.mounts.retain(|mounted| seen.insert(mounted.dir.clone()));
+        record
+            .mounts
+            .sort_by_key(|mounted| mounted.device == ELSEWHERE);
+        record
+            .mounts
+            .retain(|mounted| seen.insert(mounted.dir.clone()));
         Some(record).filter(|record| record.boot == boot_id())
     }
 }
@@ -94,12 +120,17 @@ pub fn are_left(state_dir: &Path) -> bool {
     Record::read(&file(state_dir)).is_some_and(|record| !record.mounts.is_empty())
 }
 
-/// Unmounts everything that a stopped daemon left mounted, so that the next one does not mount it again. Returns the
-/// directories.
+/// Unmounts everything that a stopped daemon left mounted, so that the next one does not mount it
+/// again. Returns the directories.
 pub fn take_away(state_dir: &Path) -> Outcome<Vec<PathBuf>> {
     let mut gone = Vec::new();
-    for left in Record::read(&file(state_dir)).map(|record| record.mounts).unwrap_or_default() {
-        while table::mounted_at(&left.dir)?.is_some_and(|there| left.is(&there) || left.was_above(&there)) {
+    for left in Record::read(&file(state_dir))
+        .map(|record| record.mounts)
+        .unwrap_or_default()
+    {
+        while table::mounted_at(&left.dir)?
+            .is_some_and(|there| left.is(&there) || left.was_above(&there))
+        {
             table::take_away(&left.dir)?;
             gone.push(left.dir.clone());
         }
@@ -128,7 +159,10 @@ impl Mounts {
         let text = serde_json::to_vec_pretty(&record).unwrap_or_default();
         if let Err(e) = write_atomically(&self.file, &text, 0o600) {
             let file = self.file.display();
-            tracing::warn!("cannot write {file}: {e}; after a restart of pulsard, mount the file systems by hand");
+            tracing::warn!(
+                "cannot write {file}: {e}; after a restart of pulsard, mount the file systems by \
+                 hand"
+            );
         }
     }
 }

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - Until the last step, any failure lets the mounts continue under this daemon.
 //! - The next daemon gets the mounts only if everything that programs have written is durable.
-//! - The descriptor keepers stay until the next daemon serves the mounts. So a start that fails acts like a crash that loses
-//!   nothing.
+//! - The descriptor keepers stay until the next daemon serves the mounts. So a start that fails
+//!   acts like a crash that loses nothing.
 //!
 //! Excludes: pausing one mount (`fuse`), passing descriptors (`descriptors`).
 
@@ -35,16 +35,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The version of the hand-over, with everything in it. Version 1 passes no descriptor keepers, and version 2 no mount states. In
-/// version 3 the mount states have no names. Version 5 appends the unanswered requests.
+/// The version of the hand-over, with everything in it. Version 1 passes no descriptor keepers, and
+/// version 2 no mount states. In version 3 the mount states have no names. Version 5 appends the
+/// unanswered requests.
 const VERSION: u8 = 5;
 /// The version that the release before this one inherits.
 const PREVIOUS: u8 = 4;
 /// How long a step may take after its last write.
 const IDLE_MAX: Duration = Duration::from_secs(10);
-/// How long programs may run during the first flush. Those that keep writing would otherwise double the time of a slow one.
+/// How long programs may run during the first flush. Those that keep writing would otherwise double
+/// the time of a slow one.
 const HEAD_START: Duration = Duration::from_secs(10);
-/// How long the hand-over may take while its writes advance. A stop must still fit before systemd kills the daemon.
+/// How long the hand-over may take while its writes advance. A stop must still fit before systemd
+/// kills the daemon.
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(240);
 /// How long a restart waits until the previous one has ended.
 const JOIN_MAX: Duration = Duration::from_secs(3);
@@ -96,74 +99,153 @@ pub(crate) struct Inherited {
     pub sockets: Named,
 }
 
-/// Takes what the previous daemon has left. Call this only once, before anything that can fail or start a process.
+/// Takes what the previous daemon has left. Call this only once, before anything that can fail or
+/// start a process.
 pub(crate) fn inherit() -> io::Result<Inherited> {
     let mut fds = descriptors::take_inherited();
-    // The descriptor of a mount has the name `listed-N` instead if the state has its unanswered requests.
+    // The descriptor of a mount has the name `listed-N` instead if the state has its unanswered
+    // requests.
     for (_, fuse) in fds.iter().filter(|(name, _)| name.starts_with("mount-")) {
-        // Whatever fails later, the descriptor keeper then knows that no daemon has begun these requests. A mount that is gone
-        // still needs its session, which releases its files and locks.
+        // Whatever fails later, the descriptor keeper then knows that no daemon has begun these
+        // requests. A mount that is gone still needs its session, which releases its files and
+        // locks.
         let _ = fuse::requeue(fuse);
     }
-    let mut take = |is_wanted: &dyn Fn(&str) -> bool| fds.iter().position(|(name, _)| is_wanted(name)).map(|at| fds.remove(at));
-    let Some(mut file) = take(&|name| name == "state").map(|(_, fd)| File::from(fd)) else { return Ok(Inherited::default()) };
+    let mut take = |is_wanted: &dyn Fn(&str) -> bool| {
+        fds.iter()
+            .position(|(name, _)| is_wanted(name))
+            .map(|at| fds.remove(at))
+    };
+    let Some(mut file) = take(&|name| name == "state").map(|(_, fd)| File::from(fd)) else {
+        return Ok(Inherited::default());
+    };
     let mut bytes = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
-    let known = bytes.split_first().filter(|(version, _)| can_inherit(**version));
+    let known = bytes
+        .split_first()
+        .filter(|(version, _)| can_inherit(**version));
     let (version, body) = known.ok_or_else(|| io::Error::other("its version is too different"))?;
     let missing = || io::Error::other("a descriptor is missing");
     let mut unanswered = Vec::<Vec<Unanswered>>::new();
     let (locks, opens, saved) = if *version >= 3 {
-        let (Saved::<SavedMount> { locks, opens, mounts }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
+        let (
+            Saved::<SavedMount> {
+                locks,
+                opens,
+                mounts,
+            },
+            rest,
+        ) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
         if *version > PREVIOUS {
             unanswered = postcard::from_bytes(rest).map_err(io::Error::other)?;
         }
         let with_mount_state = |(number, (mounted, saved_mount))| {
-            let (_, mount_state) = take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
-            Ok((mounted, (MountState::open(mount_state.as_fd())?, saved_mount)))
+            let (_, mount_state) =
+                take(&|name| name == format!("ledger-{number}")).ok_or_else(missing)?;
+            Ok((
+                mounted,
+                (MountState::open(mount_state.as_fd())?, saved_mount),
+            ))
         };
-        (locks, opens, mounts.into_iter().enumerate().map(with_mount_state).collect::<io::Result<Vec<_>>>()?)
+        (
+            locks,
+            opens,
+            mounts
+                .into_iter()
+                .enumerate()
+                .map(with_mount_state)
+                .collect::<io::Result<Vec<_>>>()?,
+        )
     } else {
-        let (Saved::<OldTables> { locks, opens, mounts }, rest) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
+        let (
+            Saved::<OldTables> {
+                locks,
+                opens,
+                mounts,
+            },
+            rest,
+        ) = postcard::take_from_bytes(body).map_err(io::Error::other)?;
         // Version 1 has no appendices.
-        let mut appendices = postcard::from_bytes::<Vec<_>>(rest).unwrap_or_default().into_iter();
-        let convert = |(mounted, tables): (_, OldTables)| Ok((mounted, tables.convert(appendices.next().unwrap_or_default())?));
-        (locks, opens, mounts.into_iter().map(convert).collect::<io::Result<_>>()?)
+        let mut appendices = postcard::from_bytes::<Vec<_>>(rest)
+            .unwrap_or_default()
+            .into_iter();
+        let convert = |(mounted, tables): (_, OldTables)| {
+            Ok((
+                mounted,
+                tables.convert(appendices.next().unwrap_or_default())?,
+            ))
+        };
+        (
+            locks,
+            opens,
+            mounts.into_iter().map(convert).collect::<io::Result<_>>()?,
+        )
     };
     let (mut mounts, mut unanswered) = (Vec::new(), unanswered.into_iter());
     for (number, (mounted, (mount_state, saved_mount))) in saved.into_iter().enumerate() {
-        let (mount, fd_keeper) = ([format!("mount-{number}"), format!("listed-{number}")], format!("holder-{number}-"));
-        let (_, fuse) = take(&|name| mount.iter().any(|mount| name == mount)).ok_or_else(missing)?;
-        let fd_keeper =
-            take(&|name| name.starts_with(&fd_keeper)).and_then(|(name, fd)| FdKeeper::inherit(&name[fd_keeper.len()..], fd));
-        let predecessor = Some(InheritedMount::after_restart(&mount_state, saved_mount, unanswered.next().unwrap_or_default())?);
+        let (mount, fd_keeper) = (
+            [format!("mount-{number}"), format!("listed-{number}")],
+            format!("holder-{number}-"),
+        );
+        let (_, fuse) =
+            take(&|name| mount.iter().any(|mount| name == mount)).ok_or_else(missing)?;
+        let fd_keeper = take(&|name| name.starts_with(&fd_keeper))
+            .and_then(|(name, fd)| FdKeeper::inherit(&name[fd_keeper.len()..], fd));
+        let predecessor = Some(InheritedMount::after_restart(
+            &mount_state,
+            saved_mount,
+            unanswered.next().unwrap_or_default(),
+        )?);
         mounts.push(Handed {
             mounted,
-            session: Session { fuse, predecessor, mount_state: mount_state.into(), fd_keeper, hidden_root: None },
+            session: Session {
+                fuse,
+                predecessor,
+                mount_state: mount_state.into(),
+                fd_keeper,
+                hidden_root: None,
+            },
         });
     }
-    Ok(Inherited { locks, opens, mounts, sockets: fds })
+    Ok(Inherited {
+        locks,
+        opens,
+        mounts,
+        sockets: fds,
+    })
 }
 
 /// The path of this program, where an upgrade may have put another one.
 fn program() -> io::Result<PathBuf> {
     let path = std::env::current_exe()?;
     let replaced = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
-    Ok(replaced.map_or_else(|| path.clone(), |path| std::ffi::OsStr::from_bytes(path).into()))
+    Ok(replaced.map_or_else(
+        || path.clone(),
+        |path| std::ffi::OsStr::from_bytes(path).into(),
+    ))
 }
 
-/// Checks that the installed program can take over. Returns its path, and the version of the hand-over.
+/// Checks that the installed program can take over. Returns its path, and the version of the
+/// hand-over.
 async fn successor() -> Outcome<(PathBuf, u8)> {
     let program = program().context(|| "cannot find this program".into())?;
     let what = || format!("cannot run {}", program.display());
     for version in [VERSION, PREVIOUS] {
         let mut trial = tokio::process::Command::new(&program);
-        let trial = trial.arg0("pulsard").arg(format!("--can-inherit={version}")).output().await.context(what)?;
+        let trial = trial
+            .arg0("pulsard")
+            .arg(format!("--can-inherit={version}"))
+            .output()
+            .await
+            .context(what)?;
         if trial.stdout == b"true\n" {
             return Ok((program, version));
         }
     }
-    bail!("{} cannot take over mounts from this version", program.display());
+    bail!(
+        "{} cannot take over mounts from this version",
+        program.display()
+    );
 }
 
 impl Mounts {
@@ -176,11 +258,22 @@ impl Mounts {
         live.sort_by(|(_, (a, _)), (_, (b, _))| a.dir.cmp(&b.dir));
         for (id, (mounted, handle)) in live.into_iter().rev() {
             let what = || format!("cannot hand over {}", mounted.dir.display());
-            let fd_keeper =
-                holds.get(&id).and_then(|hold| hold.fd_keeper.as_ref()).filter(|fd_keeper| self.fd_keepers.has(fd_keeper));
-            let (fd_keeper, paused) =
-                (fd_keeper.map(FdKeeper::share).transpose().context(what)?, handle.pause().await.context(what)?);
-            passing.insert(0, Passing { mounted, paused, fd_keeper });
+            let fd_keeper = holds
+                .get(&id)
+                .and_then(|hold| hold.fd_keeper.as_ref())
+                .filter(|fd_keeper| self.fd_keepers.has(fd_keeper));
+            let (fd_keeper, paused) = (
+                fd_keeper.map(FdKeeper::share).transpose().context(what)?,
+                handle.pause().await.context(what)?,
+            );
+            passing.insert(
+                0,
+                Passing {
+                    mounted,
+                    paused,
+                    fd_keeper,
+                },
+            );
         }
         Ok((passing, holds))
     }
@@ -190,15 +283,28 @@ impl Commands {
     /// Checks that the next daemon can start with the settings.
     fn check_settings(&self) -> Outcome<()> {
         let settings = Settings::load(&self.config)?;
-        let refuse = |what: String| Err(Failure::new(format!("{} names {what}", self.config.display())));
-        let mut absent = settings.disks.iter().map(|disk| &disk.path).filter(|path| !path.exists());
-        if let Some(path) = absent.find(|path| Labels::load(&settings.state_dir).of(path).is_none()) {
+        let refuse = |what: String| {
+            Err(Failure::new(format!(
+                "{} names {what}",
+                self.config.display()
+            )))
+        };
+        let mut absent = settings
+            .disks
+            .iter()
+            .map(|disk| &disk.path)
+            .filter(|path| !path.exists());
+        if let Some(path) = absent.find(|path| Labels::load(&settings.state_dir).of(path).is_none())
+        {
             return refuse(format!("the disk {}, which does not exist", path.display()));
         }
         // A name server may take its time.
         let listen = tokio::task::block_in_place(|| settings.address())?;
         if !has_address(listen.ip()) {
-            return refuse(format!("the address {}, which this machine does not have", listen.ip()));
+            return refuse(format!(
+                "the address {}, which this machine does not have",
+                listen.ip()
+            ));
         }
         Ok(())
     }
@@ -208,18 +314,28 @@ impl Commands {
         self.check_settings()?;
         let (program, version) = successor().await?;
         let handover = self.hand_over(false, version).await?;
-        Err(descriptors::exec(&program, &handover.fds)).context(|| format!("cannot run {}", program.display()))
+        Err(descriptors::exec(&program, &handover.fds))
+            .context(|| format!("cannot run {}", program.display()))
     }
 
-    /// Leaves the mounts to systemd, and ends this process. Returns only if that fails. This restart cannot be refused, so the
-    /// descriptor keepers get the mounts if the next daemon cannot take them.
+    /// Leaves the mounts to systemd, and ends this process. Returns only if that fails. This
+    /// restart cannot be refused, so the descriptor keepers get the mounts if the next daemon
+    /// cannot take them.
     pub(crate) async fn leave_to_systemd(&self) -> Outcome<std::convert::Infallible> {
         let successor = successor().await;
-        let handover = self.hand_over(true, successor.as_ref().map_or(VERSION, |(_, version)| *version)).await?;
+        let handover = self
+            .hand_over(
+                true,
+                successor.as_ref().map_or(VERSION, |(_, version)| *version),
+            )
+            .await?;
         match successor {
-            Ok(_) => descriptors::store(&handover.fds).context(|| "cannot pass the mounts to systemd".into())?,
+            Ok(_) => descriptors::store(&handover.fds)
+                .context(|| "cannot pass the mounts to systemd".into())?,
             // In systemd's store, nothing would limit the time that programs wait.
-            Err(e) if handover.has_fd_keepers => tracing::warn!("the mounts stay with pulsar-holder, as after a crash: {e}"),
+            Err(e) if handover.has_fd_keepers => {
+                tracing::warn!("the mounts stay with pulsar-holder, as after a crash: {e}")
+            }
             Err(e) => return Err(e),
         }
         std::process::exit(0)
@@ -230,15 +346,26 @@ impl Commands {
         let end = tokio::time::Instant::now() + HANDOVER_TIME_MAX;
         // A daemon that is about to join can still pass its locks and its services on.
         let _ = tokio::time::timeout(JOIN_MAX, self.mounts.resumed()).await;
-        // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no majority.
+        // Wrong settings may be what keeps this daemon out of its cluster, so this restart needs no
+        // majority.
         if let Some(holds) = self.mounts.leave_untouched().await {
             tracing::info!("pulsard is restarting, and leaves its mounts with pulsar-holder");
-            return Ok(Handover { fds: Named::new(), has_fd_keepers: true, _paused: Vec::new(), _holds: holds, _services: None });
+            return Ok(Handover {
+                fds: Named::new(),
+                has_fd_keepers: true,
+                _paused: Vec::new(),
+                _holds: holds,
+                _services: None,
+            });
         }
-        let late = || Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'");
+        let late = || {
+            Failure::new("this node cannot finish its programs' requests now; see 'pulsar status'")
+        };
         // Programs keep running while most of their data reaches the disks.
         let written = self.node.mirror().backlog().written;
-        let is_flushed = tokio::time::timeout(HEAD_START, self.node.write_back()).await.is_ok();
+        let is_flushed = tokio::time::timeout(HEAD_START, self.node.write_back())
+            .await
+            .is_ok();
         if !is_flushed && written == self.node.mirror().backlog().written {
             return Err(late());
         }
@@ -253,30 +380,80 @@ impl Commands {
 
     async fn pause_and_save(&self, must: bool, version: u8) -> Outcome<Handover> {
         let (cluster, what) = (self.node.cluster(), || "cannot save the mounts".to_owned());
-        let life = || self.node.config().nodes.get(&cluster.local()).filter(|node| node.up).map(|node| node.incarnation);
+        let life = || {
+            self.node
+                .config()
+                .nodes
+                .get(&cluster.local())
+                .filter(|node| node.up)
+                .map(|node| node.incarnation)
+        };
         self.mounts.resumed().await;
         // A new daemon knows only the incarnation of its predecessor at first.
         self.node.until_member().await?;
         let (before, mut opens) = (life(), BTreeMap::new());
-        let (clients, sockets) =
-            self.machine.listeners.pause().await.context(|| "cannot save the clients of the stores".into())?;
+        let (clients, sockets) = self
+            .machine
+            .listeners
+            .pause()
+            .await
+            .context(|| "cannot save the clients of the stores".into())?;
         let services = (self.services.expect_restart(must).await?, clients);
         let (passing, holds) = self.mounts.pause().await?;
         for fs in passing.iter().map(|passing| passing.mounted.source().fs) {
-            opens.insert(fs.to_owned(), self.node.filesystem(fs).await?.1.save_opens().await);
+            opens.insert(
+                fs.to_owned(),
+                self.node.filesystem(fs).await?.1.save_opens().await,
+            );
         }
         self.node.close_accounts().await;
         self.node.write_back().await;
-        self.node.announce(Notice::Restarting(cluster.local())).await;
-        cluster.view().wait_for(|view| view.recovered == Layer::Fs).await.context(what)?;
-        let (mut saved, mut fds) = (Saved { locks: self.node.locks().0.save_locks(), opens, mounts: Vec::new() }, Named::new());
-        let (has_fd_keepers, mut all_paused) = (passing.iter().all(|mount| mount.fd_keeper.is_some()), Vec::new());
+        self.node
+            .announce(Notice::Restarting(cluster.local()))
+            .await;
+        cluster
+            .view()
+            .wait_for(|view| view.recovered == Layer::Fs)
+            .await
+            .context(what)?;
+        let (mut saved, mut fds) = (
+            Saved {
+                locks: self.node.locks().0.save_locks(),
+                opens,
+                mounts: Vec::new(),
+            },
+            Named::new(),
+        );
+        let (has_fd_keepers, mut all_paused) = (
+            passing.iter().all(|mount| mount.fd_keeper.is_some()),
+            Vec::new(),
+        );
         let mut requests = Vec::new();
-        for (number, Passing { mounted, paused, fd_keeper }) in passing.into_iter().enumerate() {
-            let Passed { fuse, mount_state, saved_mount, unanswered } = paused.save(version > PREVIOUS).context(what)?;
-            let name = if unanswered.is_some() { "listed" } else { "mount" };
+        for (
+            number,
+            Passing {
+                mounted,
+                paused,
+                fd_keeper,
+            },
+        ) in passing.into_iter().enumerate()
+        {
+            let Passed {
+                fuse,
+                mount_state,
+                saved_mount,
+                unanswered,
+            } = paused.save(version > PREVIOUS).context(what)?;
+            let name = if unanswered.is_some() {
+                "listed"
+            } else {
+                "mount"
+            };
             requests.push(unanswered.unwrap_or_default());
-            fds.extend([(format!("{name}-{number}"), fuse), (format!("ledger-{number}"), mount_state)]);
+            fds.extend([
+                (format!("{name}-{number}"), fuse),
+                (format!("ledger-{number}"), mount_state),
+            ]);
             fds.extend(fd_keeper.map(|(name, socket)| (format!("holder-{number}-{name}"), socket)));
             saved.mounts.push((mounted, saved_mount));
             all_paused.push(paused);
@@ -284,11 +461,19 @@ impl Commands {
         if before.is_none() || before != life() {
             bail!("this node was cut off from its cluster; try again");
         }
-        let mut file = File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
-        file.write_all(&postcard::to_extend(&(saved, requests), vec![version]).context(what)?).context(what)?;
+        let mut file =
+            File::from(memfd_create("pulsar-handover", MFdFlags::MFD_CLOEXEC).context(what)?);
+        file.write_all(&postcard::to_extend(&(saved, requests), vec![version]).context(what)?)
+            .context(what)?;
         fds.push(("state".into(), file.into()));
         fds.extend(sockets);
         tracing::info!("pulsard is restarting, and keeps its mounts");
-        Ok(Handover { fds, has_fd_keepers, _paused: all_paused, _holds: holds, _services: Some(services) })
+        Ok(Handover {
+            fds,
+            has_fd_keepers,
+            _paused: all_paused,
+            _holds: holds,
+            _services: Some(services),
+        })
     }
 }

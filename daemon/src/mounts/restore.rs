@@ -1,8 +1,10 @@
-//! Takes over the mounts of the previous daemon: it continues the live ones, and replaces the dead ones.
+//! Takes over the mounts of the previous daemon: it continues the live ones, and replaces the dead
+//! ones.
 //!
-//! Invariant: a dead mount stays until its file system can be reached. If a user unmounts it or mounts something there, the daemon
-//! leaves that place alone. It recognizes a dead mount by its device number. A newer mount of the same file system may have the
-//! same number, so a mount request removes the old entry.
+//! Invariant: a dead mount stays until its file system can be reached. If a user unmounts it or
+//! mounts something there, the daemon leaves that place alone. It recognizes a dead mount by its
+//! device number. A newer mount of the same file system may have the same number, so a mount
+//! request removes the old entry.
 
 use super::fd_keeper::FdKeeper;
 use super::restart::Handed;
@@ -18,7 +20,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Mounts {
-    /// Waits until the daemon has dealt with all inherited mounts. Returns what programs have lost in the restart.
+    /// Waits until the daemon has dealt with all inherited mounts. Returns what programs have lost
+    /// in the restart.
     pub(crate) async fn resumed(&self) -> Vec<String> {
         let mut has_resumed = self.state.lock().has_resumed.subscribe();
         let _ = has_resumed.wait_for(|has| *has).await;
@@ -32,23 +35,38 @@ impl Mounts {
 
     pub(super) async fn until_recovered(&self) -> Outcome<()> {
         let mut views = self.node.cluster().view();
-        let recovered = views.wait_for(|view| view.member && view.recovered == Layer::Fs).await;
-        recovered.map(drop).context(|| "the daemon is stopping".into())
+        let recovered = views
+            .wait_for(|view| view.member && view.recovered == Layer::Fs)
+            .await;
+        recovered
+            .map(drop)
+            .context(|| "the daemon is stopping".into())
     }
 
-    async fn resume(self: &Arc<Self>, Handed { mounted, session }: Handed, opens: Option<Opens>) -> Outcome<()> {
+    async fn resume(
+        self: &Arc<Self>,
+        Handed { mounted, session }: Handed,
+        opens: Option<Opens>,
+    ) -> Outcome<()> {
         self.until_recovered().await?;
-        self.node.filesystem(mounted.source().fs).await?.1.restore_opens(opens.unwrap_or_default());
-        self.serve(&mounted.fs, &mounted.dir, mounted.options, session).await
+        self.node
+            .filesystem(mounted.source().fs)
+            .await?
+            .1
+            .restore_opens(opens.unwrap_or_default());
+        self.serve(&mounted.fs, &mounted.dir, mounted.options, session)
+            .await
     }
 
-    /// Notes whether descriptor keepers have all that the previous daemon has left. Call this before any wait for the cluster.
+    /// Notes whether descriptor keepers have all that the previous daemon has left. Call this
+    /// before any wait for the cluster.
     pub(crate) fn note_fd_keepers(&self, handed: &[Handed], held: &[Held]) {
-        self.state.lock().came_with_fd_keepers =
-            handed.len() + held.len() > 0 && handed.iter().all(|mount| mount.session.fd_keeper.is_some());
+        self.state.lock().came_with_fd_keepers = handed.len() + held.len() > 0
+            && handed.iter().all(|mount| mount.session.fd_keeper.is_some());
     }
 
-    /// Continues the mounts that the previous daemon has handed over or left to descriptor keepers, and replaces its other ones.
+    /// Continues the mounts that the previous daemon has handed over or left to descriptor keepers,
+    /// and replaces its other ones.
     pub(crate) async fn restore(
         self: &Arc<Self>,
         handed: Vec<Handed>,
@@ -60,17 +78,27 @@ impl Mounts {
         self.state.lock().missing = record.mounts;
         self.state.lock().nested = record.nested;
         for mount in handed {
-            let (dir, opens) = (mount.mounted.dir.clone(), opens.remove(mount.mounted.source().fs));
+            let (dir, opens) = (
+                mount.mounted.dir.clone(),
+                opens.remove(mount.mounted.source().fs),
+            );
             let fd_keeper = mount.session.fd_keeper.as_ref().map(FdKeeper::process);
             if let Err(e) = self.resume(mount, opens).await {
-                fd_keeper.into_iter().for_each(|fd_keeper| self.fd_keepers.retire(fd_keeper));
-                self.note_failed_handover(format!("cannot take over the mount on {}: {e}", dir.display()));
+                fd_keeper
+                    .into_iter()
+                    .for_each(|fd_keeper| self.fd_keepers.retire(fd_keeper));
+                self.note_failed_handover(format!(
+                    "cannot take over the mount on {}: {e}",
+                    dir.display()
+                ));
             }
         }
-        // An administrator may have acknowledged a loss while the blocked programs were on their way to this daemon.
+        // An administrator may have acknowledged a loss while the blocked programs were on their
+        // way to this daemon.
         self.node.unblock_programs();
         if had_locks && !self.node.locks().0.has_inherited() {
-            let text = "the cluster did not wait for this node, so its file locks are lost; restart the programs that held them";
+            let text = "the cluster did not wait for this node, so its file locks are lost; \
+                        restart the programs that held them";
             self.note_failed_handover(text.into());
         }
         self.state.lock().has_resumed.send_replace(true);
@@ -93,21 +121,33 @@ impl Mounts {
         self.state.lock().has_restored = true;
     }
 
-    /// The future is boxed because it is recursive: a mount that was restored may have to be restored again.
-    pub(super) fn restore_or_tell(self: &Arc<Self>, mounted: Remembered, stays: bool) -> BoxFuture<'static, ()> {
+    /// The future is boxed because it is recursive: a mount that was restored may have to be
+    /// restored again.
+    pub(super) fn restore_or_tell(
+        self: &Arc<Self>,
+        mounted: Remembered,
+        stays: bool,
+    ) -> BoxFuture<'static, ()> {
         let this = self.clone();
         Box::pin(async move {
             let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
             match this.restore_one(mounted, stays).await {
-                // The mount is restored, or the user has unmounted it or mounted something else there.
+                // The mount is restored, or the user has unmounted it or mounted something else
+                // there.
                 Ok(()) => {
-                    this.state.lock().missing.retain(|missing| missing.dir != dir);
+                    this.state
+                        .lock()
+                        .missing
+                        .retain(|missing| missing.dir != dir);
                     this.remember();
                 }
                 // The next daemon tries again.
                 Err(e) => {
                     let dir = dir.display();
-                    let text = format!("cannot mount {fs} on {dir} again: {e}; to remove this mount, run 'umount {dir}'");
+                    let text = format!(
+                        "cannot mount {fs} on {dir} again: {e}; to remove this mount, run 'umount \
+                         {dir}'"
+                    );
                     this.events().add(Kind::Mount, true, text);
                 }
             }
@@ -115,8 +155,8 @@ impl Mounts {
     }
 
     async fn restore_one(self: &Arc<Self>, mounted: Remembered, stays: bool) -> Outcome<()> {
-        // The file system is opened first, and the dead mount stays until then. Otherwise every program that touches the new
-        // mount would block indefinitely.
+        // The file system is opened first, and the dead mount stays until then. Otherwise every
+        // program that touches the new mount would block indefinitely.
         let there = || table::mounted_at(&mounted.dir);
         let before = there()?;
         match &before {
@@ -137,38 +177,77 @@ impl Mounts {
     }
 
     /// Mounts in the place of a dead mount, or on the bare directory.
-    async fn mount_again(self: &Arc<Self>, mounted: Remembered, dead: Option<Mounted>) -> Outcome<()> {
-        // Most remounts never reach the daemon. But an interrupted replacement leaves a mount whose flags mean nothing.
-        let shown = dead.as_ref().filter(|_| !mounted.device.is_empty()).map(|dead| table::options_of(dead, &mounted.options));
+    async fn mount_again(
+        self: &Arc<Self>,
+        mounted: Remembered,
+        dead: Option<Mounted>,
+    ) -> Outcome<()> {
+        // Most remounts never reach the daemon. But an interrupted replacement leaves a mount whose
+        // flags mean nothing.
+        let shown = dead
+            .as_ref()
+            .filter(|_| !mounted.device.is_empty())
+            .map(|dead| table::options_of(dead, &mounted.options));
         let options = table::MountOptions::parse(shown.as_ref().unwrap_or(&mounted.options), true)?;
-        match self.state.lock().missing.iter_mut().find(|missing| **missing == mounted) {
-            Some(missing) => (missing.device, missing.options) = (String::new(), options.kept.clone()),
+        match self
+            .state
+            .lock()
+            .missing
+            .iter_mut()
+            .find(|missing| **missing == mounted)
+        {
+            Some(missing) => {
+                (missing.device, missing.options) = (String::new(), options.kept.clone())
+            }
             None => return Ok(()),
         }
         self.remember();
         let inner = table::inner(&mounted.dir)?;
         // Once the dead mount is gone, another file system can get its device number.
         let nested = self.state.lock().nested.clone();
-        let binds =
-            dead.as_ref().map(|dead| (dead.device, tokio::task::block_in_place(|| binds::of(dead, &nested, &self.driver))));
-        let read_only = self.anchor(&mounted.dir).was_started().then(|| "ro".to_owned());
-        let mut at_first = table::MountOptions::parse(&Vec::from_iter(options.kept.iter().cloned().chain(read_only)), true)?;
+        let binds = dead.as_ref().map(|dead| {
+            (
+                dead.device,
+                tokio::task::block_in_place(|| binds::of(dead, &nested, &self.driver)),
+            )
+        });
+        let read_only = self
+            .anchor(&mounted.dir)
+            .was_started()
+            .then(|| "ro".to_owned());
+        let mut at_first = table::MountOptions::parse(
+            &Vec::from_iter(options.kept.iter().cloned().chain(read_only)),
+            true,
+        )?;
         at_first.parsed.is_read_only_at_first = !options.parsed.is_read_only();
         let (fs, dir) = (mounted.fs.clone(), mounted.dir.clone());
         let mounting = tokio::task::spawn_blocking(move || match dead {
             Some(dead) => table::replace_dead(&dead.source, &dir, &at_first),
             None => table::mount_kernel(&fs, &dir, &at_first),
         });
-        let Begun { fuse, detached } = mounting.await.context(|| "the daemon is stopping".into())??;
+        let Begun { fuse, detached } = mounting
+            .await
+            .context(|| "the daemon is stopping".into())??;
         let cover = table::mounted_at(&mounted.dir)?.map(|cover| cover.device);
-        let attacher = detached.map(|mount| attacher::start(mount, &mounted.dir, cover)).transpose()?;
-        self.serve(&mounted.fs, &mounted.dir, options.kept.clone(), Session::new(fuse, attacher.is_some())).await?;
+        let attacher = detached
+            .map(|mount| attacher::start(mount, &mounted.dir, cover))
+            .transpose()?;
+        self.serve(
+            &mounted.fs,
+            &mounted.dir,
+            options.kept.clone(),
+            Session::new(fuse, attacher.is_some()),
+        )
+        .await?;
         if let Some(mut attacher) = attacher {
             // It keeps the mount busy.
             let _ = attacher.wait().await;
         }
         if let Err(e) = tokio::task::block_in_place(|| utab::note(&mounted.dir, &options.kept)) {
-            tracing::warn!("cannot note the option _netdev of {}: {e}", mounted.dir.display());
+            tracing::warn!(
+                "cannot note the option _netdev of {}: {e}",
+                mounted.dir.display()
+            );
         }
         self.restore_inner(&mounted.dir, &options, inner).await?;
         if let Some((dead, binds)) = binds {

@@ -29,7 +29,8 @@ pub(super) struct Session {
     pub fuse: OwnedFd,
     pub predecessor: Option<InheritedMount>,
     pub mount_state: Arc<MountState>,
-    /// The descriptor keeper that a previous daemon has started. It keeps the mount if this daemon fails to start.
+    /// The descriptor keeper that a previous daemon has started. It keeps the mount if this daemon
+    /// fails to start.
     pub fd_keeper: Option<FdKeeper>,
     /// For a new mount that another process has yet to put on its directory.
     pub hidden_root: Option<HiddenRoot>,
@@ -37,14 +38,24 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(fuse: OwnedFd, is_detached: bool) -> Session {
-        let mount_state =
-            MountState::create().inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
-        let (mount_state, hidden_root) = (Arc::new(mount_state.unwrap_or_default()), is_detached.then(HiddenRoot::default));
-        Session { fuse, predecessor: None, mount_state, fd_keeper: None, hidden_root }
+        let mount_state = MountState::create()
+            .inspect_err(|e| tracing::warn!("a mount will survive no restart and no crash: {e}"));
+        let (mount_state, hidden_root) = (
+            Arc::new(mount_state.unwrap_or_default()),
+            is_detached.then(HiddenRoot::default),
+        );
+        Session {
+            fuse,
+            predecessor: None,
+            mount_state,
+            fd_keeper: None,
+            hidden_root,
+        }
     }
 }
 
-/// A mount that is served. Dropping a [`MountHandle`] unmounts, but dropping this leaves the mount where it is.
+/// A mount that is served. Dropping a [`MountHandle`] unmounts, but dropping this leaves the mount
+/// where it is.
 pub(super) struct Served {
     handle: Option<MountHandle>,
     opens_devices: Arc<AtomicBool>,
@@ -55,7 +66,9 @@ impl Deref for Served {
 
     fn deref(&self) -> &MountHandle {
         // Only `drop` takes the handle out.
-        self.handle.as_ref().unwrap_or_else(|| unreachable!("only drop takes the handle"))
+        self.handle
+            .as_ref()
+            .unwrap_or_else(|| unreachable!("only drop takes the handle"))
     }
 }
 
@@ -71,7 +84,10 @@ impl Drop for Served {
 /// Whether the mount that uses this descriptor is gone.
 fn is_unmounted(fuse: &OwnedFd) -> bool {
     let mut fds = [PollFd::new(fuse.as_fd(), PollFlags::empty())];
-    poll(&mut fds, PollTimeout::ZERO).is_ok() && fds[0].revents().is_some_and(|found| found.contains(PollFlags::POLLERR))
+    poll(&mut fds, PollTimeout::ZERO).is_ok()
+        && fds[0]
+            .revents()
+            .is_some_and(|found| found.contains(PollFlags::POLLERR))
 }
 
 impl Mounts {
@@ -88,8 +104,15 @@ impl Mounts {
             bail!("this node is leaving its cluster: 'pulsar node remove NAME --cancel' keeps it");
         }
         // An earlier mount in this place must not come back, unless this one fails.
-        let before: Vec<Remembered> = self.state.lock().missing.extract_if(.., |missing| missing.dir == dir).collect();
-        let served = self.serve(fs, dir, options, Session::new(fuse, is_detached)).await;
+        let before: Vec<Remembered> = self
+            .state
+            .lock()
+            .missing
+            .extract_if(.., |missing| missing.dir == dir)
+            .collect();
+        let served = self
+            .serve(fs, dir, options, Session::new(fuse, is_detached))
+            .await;
         match served {
             Ok(()) => self.anchor(dir).dismiss(),
             Err(_) => self.state.lock().missing.extend(before),
@@ -97,7 +120,13 @@ impl Mounts {
         served
     }
 
-    pub(super) async fn serve(self: &Arc<Self>, fs: &str, dir: &Path, options: Vec<String>, session: Session) -> Outcome<()> {
+    pub(super) async fn serve(
+        self: &Arc<Self>,
+        fs: &str,
+        dir: &Path,
+        options: Vec<String>,
+        session: Session,
+    ) -> Outcome<()> {
         let (source, what) = (Source::of(fs), || format!("cannot serve {fs}"));
         let server = self.server(source.fs).await?;
         let pinned = match session.mount_state.pinned() {
@@ -106,26 +135,48 @@ impl Mounts {
         };
         // That may have taken long, and the user may have unmounted it meanwhile.
         if session.predecessor.is_none() && is_unmounted(&session.fuse) {
-            bail!("{} was unmounted before {fs} could be reached", dir.display());
+            bail!(
+                "{} was unmounted before {fs} could be reached",
+                dir.display()
+            );
         }
         let (fs_id, opened) = self.node.filesystem(source.fs).await?;
         let snapshot_hold = match pinned {
-            // Programs wait for a mount that continues, and the hold of the last daemon still protects it.
-            Some(number) if session.predecessor.is_some() => Some(self.node.hold_snapshot_soon(fs_id, number, Work::Mount)),
+            // Programs wait for a mount that continues, and the hold of the last daemon still
+            // protects it.
+            Some(number) if session.predecessor.is_some() => {
+                Some(self.node.hold_snapshot_soon(fs_id, number, Work::Mount))
+            }
             Some(number) => Some(self.node.hold_snapshot(fs_id, number, Work::Mount).await),
             None => None,
         };
-        let serve = self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
-        let serve = ServeOptions { is_read_only: services::is_reserved(source.fs), ..serve };
-        let Session { fuse, predecessor, mount_state, fd_keeper, hidden_root } = session;
+        let serve =
+            self.serve_options(self.node.sld().disk(fs_id), dir, &options, &session, pinned)?;
+        let serve = ServeOptions {
+            is_read_only: services::is_reserved(source.fs),
+            ..serve
+        };
+        let Session {
+            fuse,
+            predecessor,
+            mount_state,
+            fd_keeper,
+            hidden_root,
+        } = session;
         let for_fd_keeper = fuse.try_clone().context(what)?;
-        let has_crashed = predecessor.as_ref().is_some_and(InheritedMount::is_of_crash);
+        let has_crashed = predecessor
+            .as_ref()
+            .is_some_and(InheritedMount::is_of_crash);
         let (continues, opens_devices) = (predecessor.is_some(), serve.opens_devices.clone());
         let (handle, delay) = server.resume(fuse, serve, predecessor).context(what)?;
-        let handle = Arc::new(Served { handle: Some(handle), opens_devices });
+        let handle = Arc::new(Served {
+            handle: Some(handle),
+            opens_devices,
+        });
         if let Err(failure) = until_greeted(fs, &handle).await {
             drop(delay);
-            // A detached mount ends with its last descriptor. A mount on its directory is another one.
+            // A detached mount ends with its last descriptor. A mount on its directory is another
+            // one.
             if hidden_root.is_none() {
                 stop::end(dir, None, handle).await;
             }
@@ -133,7 +184,8 @@ impl Mounts {
         }
         if continues {
             self.blocklist.lost();
-            // The mount does not know the units of inherited handles. So the search must see a program before its first error.
+            // The mount does not know the units of inherited handles. So the search must see a
+            // program before its first error.
             let _ = tokio::time::timeout(SEARCH_TIME_MAX, self.blocklist.clone().search()).await;
         }
         let (mut holds, mut delay) = (self.holds().await, Some(delay));
@@ -143,13 +195,30 @@ impl Mounts {
             until_attached(fs, dir, &hidden_root, &handle).await?;
         }
         let mounted = Remembered::find(fs, dir, options)?;
-        let hold = self.hold(&mounted, for_fd_keeper, mount_state.clone(), fd_keeper, has_crashed);
+        let hold = self.hold(
+            &mounted,
+            for_fd_keeper,
+            mount_state.clone(),
+            fd_keeper,
+            has_crashed,
+        );
         let id = self.add(mounted, handle.clone());
         holds.insert(id, hold);
         drop((delay, holds));
         self.remember();
-        self.events().add(Kind::Mount, false, format!("{fs} is mounted on {}", dir.display()));
-        tokio::spawn(Mounts::follow(Arc::downgrade(self), id, handle, opened, mount_state, snapshot_hold));
+        self.events().add(
+            Kind::Mount,
+            false,
+            format!("{fs} is mounted on {}", dir.display()),
+        );
+        tokio::spawn(Mounts::follow(
+            Arc::downgrade(self),
+            id,
+            handle,
+            opened,
+            mount_state,
+            snapshot_hold,
+        ));
         Ok(())
     }
 
@@ -161,7 +230,10 @@ impl Mounts {
         session: &Session,
         pinned: Option<SnapshotPoint>,
     ) -> Outcome<ServeOptions> {
-        let (supervisors, options) = (self.supervisors.clone(), table::MountOptions::parse(options, true)?.parsed);
+        let (supervisors, options) = (
+            self.supervisors.clone(),
+            table::MountOptions::parse(options, true)?.parsed,
+        );
         Ok(ServeOptions {
             directory: Some(dir.to_path_buf()),
             access_times: options.access_times(),
@@ -187,8 +259,16 @@ impl Mounts {
             let node = node.upgrade();
             Box::pin(async move {
                 let Some(node) = node else { return false };
-                let refuse = |e: &Failure| node.events().add(Kind::Mount, true, format!("chattr has failed: {e}"));
-                node.config().level >= Level::SNAPSHOTS || node.require(Level::SNAPSHOTS).await.inspect_err(refuse).is_ok()
+                let refuse = |e: &Failure| {
+                    node.events()
+                        .add(Kind::Mount, true, format!("chattr has failed: {e}"))
+                };
+                node.config().level >= Level::SNAPSHOTS
+                    || node
+                        .require(Level::SNAPSHOTS)
+                        .await
+                        .inspect_err(refuse)
+                        .is_ok()
             })
         })
     }
@@ -214,13 +294,23 @@ impl Mounts {
     ) {
         let failure = handle.ended().await;
         let Some(this) = this.upgrade() else { return };
-        let fd_keeper = this.holds().await.remove(&id).and_then(|hold| hold.fd_keeper);
+        let fd_keeper = this
+            .holds()
+            .await
+            .remove(&id)
+            .and_then(|hold| hold.fd_keeper);
         tokio::spawn(crash::release_when_saved(fd_keeper, fs, mount_state));
         let gone = {
             let mut state = this.state.lock();
-            let gone = if state.stopping { None } else { state.live.remove(&id) };
+            let gone = if state.stopping {
+                None
+            } else {
+                state.live.remove(&id)
+            };
             if failure.is_some() {
-                state.missing.extend(gone.iter().map(|(mounted, _)| mounted.clone()));
+                state
+                    .missing
+                    .extend(gone.iter().map(|(mounted, _)| mounted.clone()));
             }
             gone
         };
@@ -228,13 +318,20 @@ impl Mounts {
         this.remember();
         let (fs, dir) = (&mounted.fs, mounted.dir.display());
         let Some(why) = failure else {
-            this.events().add(Kind::Mount, false, format!("{fs} is unmounted from {dir}"));
-            if table::mounted_at(&mounted.dir).is_ok_and(|there| there.is_some_and(|there| mounted.was_above(&there))) {
+            this.events()
+                .add(Kind::Mount, false, format!("{fs} is unmounted from {dir}"));
+            if table::mounted_at(&mounted.dir)
+                .is_ok_and(|there| there.is_some_and(|there| mounted.was_above(&there)))
+            {
                 let _ = table::take_away(&mounted.dir);
             }
             return;
         };
-        this.events().add(Kind::Mount, true, format!("the mount of {fs} on {dir} failed, and pulsard mounts it again: {why}"));
+        this.events().add(
+            Kind::Mount,
+            true,
+            format!("the mount of {fs} on {dir} failed, and pulsard mounts it again: {why}"),
+        );
         tokio::time::sleep(AGAIN).await;
         this.restore_or_tell(mounted, true).await;
     }
@@ -244,16 +341,24 @@ impl Mounts {
         let parsed = table::MountOptions::parse(&options, true)?.parsed;
         let fs = {
             let mut state = self.state.lock();
-            let mounted = state.live.values_mut().find(|(mounted, _)| mounted.dir == dir);
-            let (mounted, served) =
-                mounted.ok_or_else(|| Failure::new(format!("{} is not a mount of this daemon", dir.display())))?;
+            let mounted = state
+                .live
+                .values_mut()
+                .find(|(mounted, _)| mounted.dir == dir);
+            let (mounted, served) = mounted.ok_or_else(|| {
+                Failure::new(format!("{} is not a mount of this daemon", dir.display()))
+            })?;
             mounted.options = options;
-            served.opens_devices.store(parsed.opens_devices(), Ordering::Relaxed);
+            served
+                .opens_devices
+                .store(parsed.opens_devices(), Ordering::Relaxed);
             mounted.fs.clone()
         };
         self.remember();
         if Source::of(&fs).snapshot.is_none() {
-            self.server(&fs).await?.keep_access_times(parsed.access_times());
+            self.server(&fs)
+                .await?
+                .keep_access_times(parsed.access_times());
         }
         Ok(())
     }
@@ -263,12 +368,20 @@ impl Mounts {
 async fn until_greeted(fs: &str, handle: &Served) -> Outcome<()> {
     match tokio::time::timeout(GREETING, handle.ready()).await {
         Ok(greeted) => greeted.context(|| format!("cannot serve {fs}")),
-        Err(_) => Err(Failure::new(format!("the kernel did not start the mount within {} s", GREETING.as_secs()))),
+        Err(_) => Err(Failure::new(format!(
+            "the kernel did not start the mount within {} s",
+            GREETING.as_secs()
+        ))),
     }
 }
 
 /// Waits until another process has put a detached mount on its directory.
-async fn until_attached(fs: &str, dir: &Path, hidden_root: &HiddenRoot, handle: &Served) -> Outcome<()> {
+async fn until_attached(
+    fs: &str,
+    dir: &Path,
+    hidden_root: &HiddenRoot,
+    handle: &Served,
+) -> Outcome<()> {
     let why = tokio::select! {
         biased;
         () = hidden_root.attached() => return Ok(()),

@@ -1,4 +1,5 @@
-//! Keeps one server for each mounted file system. Its mounts share it, because it handles the revocations.
+//! Keeps one server for each mounted file system. Its mounts share it, because it handles the
+//! revocations.
 
 use super::Mounts;
 use cluster::config::Config;
@@ -17,7 +18,9 @@ impl Mounts {
         let name = fs.to_owned();
         let (id, fs) = self.node.filesystem(fs).await?;
         if !self.servers.lock().await.contains_key(&id) {
-            let what = || format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)");
+            let what = || {
+                format!("cannot read the root directory of {name} ('pulsar fsck {name}' checks it)")
+            };
             fs.require_root().await.context(what)?;
         }
         let mut servers = self.servers.lock().await;
@@ -31,8 +34,13 @@ impl Mounts {
         server.on_loss(Box::new(move |lost| {
             // Any thread may report a loss.
             let _runtime = runtime.enter();
-            blocklist.upgrade().iter().for_each(|blocklist| blocklist.lost());
-            node.upgrade().iter().for_each(|node| tell(node, &name, &lost));
+            blocklist
+                .upgrade()
+                .iter()
+                .for_each(|blocklist| blocklist.lost());
+            node.upgrade()
+                .iter()
+                .for_each(|node| tell(node, &name, &lost));
         }));
         servers.insert(id, server.clone());
         Ok(server)
@@ -40,13 +48,22 @@ impl Mounts {
 
     /// Drops the servers of file systems that were deleted.
     pub(crate) async fn close_deleted(&self, config: &Config) {
-        self.servers.lock().await.retain(|fs, _| config.filesystems.contains_key(fs));
+        self.servers
+            .lock()
+            .await
+            .retain(|fs, _| config.filesystems.contains_key(fs));
     }
 }
 
 fn tell(node: &Arc<Node>, fs: &str, lost: &Lost) {
     let held = |lock: &LostLock| {
-        (lock.ino, LockHolder { pid: lock.pid, command: lock.name.as_ref().map(|name| show_name(name.as_bytes())) })
+        (
+            lock.ino,
+            LockHolder {
+                pid: lock.pid,
+                command: lock.name.as_ref().map(|name| show_name(name.as_bytes())),
+            },
+        )
     };
     match lost {
         Lost::Data(files) => losses::tell(node, fs, files),

@@ -16,17 +16,40 @@ pub struct Source<'a> {
 impl<'a> Source<'a> {
     /// Splits the text that `mount` has got.
     pub fn of(text: &'a str) -> Source<'a> {
-        text.split_once('@').map_or(Source { fs: text, snapshot: None }, |(fs, name)| Source { fs, snapshot: Some(name) })
+        text.split_once('@').map_or(
+            Source {
+                fs: text,
+                snapshot: None,
+            },
+            |(fs, name)| Source {
+                fs,
+                snapshot: Some(name),
+            },
+        )
     }
 
     /// The number of the snapshot that has the name now.
     pub(super) async fn pin(self, node: &Node) -> Outcome<Option<SnapshotPoint>> {
-        let Source { fs, snapshot: Some(name) } = self else { return Ok(None) };
+        let Source {
+            fs,
+            snapshot: Some(name),
+        } = self
+        else {
+            return Ok(None);
+        };
         let opened = node.filesystem(fs).await?.1;
         // Another node may have taken the snapshot just now.
         opened.disk().until_snapshot_point().await;
-        let unknown =
-            || Failure::new(format!("{fs} has no snapshot named {name:?}; 'pulsar snapshot list {fs}' shows the names"));
-        opened.disk().snapshots().named(name).map(|snapshot| Some(snapshot.number)).ok_or_else(unknown)
+        let unknown = || {
+            Failure::new(format!(
+                "{fs} has no snapshot named {name:?}; 'pulsar snapshot list {fs}' shows the names"
+            ))
+        };
+        opened
+            .disk()
+            .snapshots()
+            .named(name)
+            .map(|snapshot| Some(snapshot.number))
+            .ok_or_else(unknown)
     }
 }

@@ -1,5 +1,5 @@
-//! Mounting: collects the options of `-o`, mounts in the caller's namespace, and lists what is mounted. It never touches a
-//! mount that may be dead.
+//! Mounting: collects the options of `-o`, mounts in the caller's namespace, and lists what is
+//! mounted. It never touches a mount that may be dead.
 //!
 //! Excludes: the meaning of each option (`fuse::MountOptions`).
 
@@ -20,8 +20,8 @@ pub struct MountOptions {
 }
 
 impl MountOptions {
-    /// Parses the arguments of `-o`. Ignores options for other programs (`_netdev`, `x-*`, `nofail` …). With `sloppy`, it also
-    /// ignores unknown ones.
+    /// Parses the arguments of `-o`. Ignores options for other programs (`_netdev`, `x-*`, `nofail`
+    /// …). With `sloppy`, it also ignores unknown ones.
     pub fn parse(lists: &[String], sloppy: bool) -> Outcome<MountOptions> {
         let mut kept = Vec::new();
         for option in lists.iter().flat_map(|list| fuse::split_options(list)) {
@@ -31,7 +31,8 @@ impl MountOptions {
                 Err(e) => return Err(Failure::new(e.to_string()).code(EXIT_USAGE)),
             }
         }
-        let parsed = fuse::MountOptions::parse(&kept.join(",")).map_err(|e| Failure::new(e.to_string()).code(EXIT_USAGE))?;
+        let parsed = fuse::MountOptions::parse(&kept.join(","))
+            .map_err(|e| Failure::new(e.to_string()).code(EXIT_USAGE))?;
         Ok(MountOptions { parsed, kept })
     }
 }
@@ -44,10 +45,20 @@ pub fn check_possible() -> Outcome<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("mounting needs root; try with sudo");
     }
-    let Err(e) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") else { return Ok(()) };
+    let Err(e) = std::fs::OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open("/dev/fuse")
+    else {
+        return Ok(());
+    };
     let hint = match e.kind() {
-        ErrorKind::NotFound => "; load the kernel module with 'modprobe fuse' (a container needs --device /dev/fuse)",
-        ErrorKind::PermissionDenied => "; this needs root (a container also needs --device /dev/fuse --cap-add SYS_ADMIN)",
+        ErrorKind::NotFound => {
+            "; load the kernel module with 'modprobe fuse' (a container needs --device /dev/fuse)"
+        }
+        ErrorKind::PermissionDenied => {
+            "; this needs root (a container also needs --device /dev/fuse --cap-add SYS_ADMIN)"
+        }
         _ => "",
     };
     Err(Failure::new(format!("cannot open /dev/fuse: {e}{hint}")))
@@ -59,18 +70,28 @@ pub fn mount_kernel(source: &str, dir: &Path, options: &MountOptions) -> Outcome
         let hint = match e.raw_os_error() {
             Some(nix::libc::ENOENT) => "; create the directory first",
             Some(nix::libc::ENOTDIR) => "; choose a directory",
-            Some(nix::libc::EPERM) => "; mounting needs root (a container also needs --cap-add SYS_ADMIN)",
+            Some(nix::libc::EPERM) => {
+                "; mounting needs root (a container also needs --cap-add SYS_ADMIN)"
+            }
             Some(nix::libc::ENODEV) => "; load the kernel module with 'modprobe fuse'",
             _ => "",
         };
-        Failure::new(format!("cannot mount {source} on {}: {e}{hint}", dir.display()))
+        Failure::new(format!(
+            "cannot mount {source} on {}: {e}{hint}",
+            dir.display()
+        ))
     })
 }
 
 /// Replaces a mount that no daemon serves. The directory below stays covered at every moment.
 pub fn replace_dead(source: &str, dir: &Path, options: &MountOptions) -> Outcome<Begun> {
     let replaced = fuse::replace(source, dir, &options.parsed, true);
-    replaced.context(|| format!("cannot replace the dead mount of {source} on {}", dir.display()))
+    replaced.context(|| {
+        format!(
+            "cannot replace the dead mount of {source} on {}",
+            dir.display()
+        )
+    })
 }
 
 /// Unmounts a mount that no daemon serves, whatever its state.
@@ -80,12 +101,18 @@ pub fn take_away(dir: &Path) -> Outcome<()> {
 }
 
 /// Runs `body` in another mount namespace, if one is given as a file like /proc/PID/ns/mnt.
-pub fn in_namespace<T: Send>(namespace: Option<&Path>, body: impl FnOnce() -> Outcome<T> + Send) -> Outcome<T> {
-    let Some(namespace) = namespace else { return body() };
+pub fn in_namespace<T: Send>(
+    namespace: Option<&Path>,
+    body: impl FnOnce() -> Outcome<T> + Send,
+) -> Outcome<T> {
+    let Some(namespace) = namespace else {
+        return body();
+    };
     let what = || format!("cannot enter the mount namespace {}", namespace.display());
     let enter = || {
         let file = std::fs::File::open(namespace).context(what)?;
-        // Only a thread that shares its working directory with no other thread may enter a namespace.
+        // Only a thread that shares its working directory with no other thread may enter a
+        // namespace.
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_FS).context(what)?;
         nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNS).context(what)?;
         body()
@@ -96,19 +123,30 @@ pub fn in_namespace<T: Send>(namespace: Option<&Path>, body: impl FnOnce() -> Ou
 
 /// A mount's present flags, and those of its earlier options that are no flags.
 pub(super) fn options_of(mount: &Mounted, earlier: &[String]) -> Vec<String> {
-    earlier.iter().filter(|option| option.contains("context=") || *option == "_netdev").chain(&mount.flags).cloned().collect()
+    earlier
+        .iter()
+        .filter(|option| option.contains("context=") || *option == "_netdev")
+        .chain(&mount.flags)
+        .cloned()
+        .collect()
 }
 
-/// The directories in the Pulsar mount at a directory that have mounts, also those in inner mounts. Each comes after its ancestors.
+/// The directories in the Pulsar mount at a directory that have mounts, also those in inner mounts.
+/// Each comes after its ancestors.
 pub(super) fn inner(dir: &Path) -> Outcome<BTreeSet<PathBuf>> {
-    let Some(outer) = mounted_at(dir)? else { return Ok(BTreeSet::new()) };
+    let Some(outer) = mounted_at(dir)? else {
+        return Ok(BTreeSet::new());
+    };
     Ok(inner_of(&outer, &all_mounts()?))
 }
 
 fn inner_of(outer: &Mounted, all: &[Mounted]) -> BTreeSet<PathBuf> {
     let (mut parents, mut found) = (vec![outer.ids.0], BTreeSet::new());
     while let Some(parent) = parents.pop() {
-        for child in all.iter().filter(|m| m.ids.1 == parent && m.ids.0 != parent && m.dir != outer.dir) {
+        for child in all
+            .iter()
+            .filter(|m| m.ids.1 == parent && m.ids.0 != parent && m.dir != outer.dir)
+        {
             parents.push(child.ids.0);
             found.insert(child.dir.clone());
         }
@@ -118,7 +156,10 @@ fn inner_of(outer: &Mounted, all: &[Mounted]) -> BTreeSet<PathBuf> {
 
 /// All Pulsar mounts of this namespace, in the order in which they were made.
 pub fn mounted() -> Outcome<Vec<Mounted>> {
-    Ok(all_mounts()?.into_iter().filter(Mounted::is_pulsar).collect())
+    Ok(all_mounts()?
+        .into_iter()
+        .filter(Mounted::is_pulsar)
+        .collect())
 }
 
 fn all_mounts() -> Outcome<Vec<Mounted>> {
@@ -137,7 +178,11 @@ mod tests {
     #[test]
     fn mount_options_are_parsed() {
         let o = |s: &str, sloppy| MountOptions::parse(&[s.to_string()], sloppy);
-        let options = o("rw,ro,noatime,_netdev,x-systemd.automount,nofail,defaults", false).unwrap();
+        let options = o(
+            "rw,ro,noatime,_netdev,x-systemd.automount,nofail,defaults",
+            false,
+        )
+        .unwrap();
         assert!(options.parsed.is_read_only());
         let unknown = o("fast", false).unwrap_err();
         assert!(unknown.code == EXIT_USAGE && unknown.message.contains("fast"));
@@ -149,15 +194,33 @@ mod tests {
     fn present_flags_replace_earlier_ones() {
         let earlier = ["nosuid", "noatime", "context=label"].map(String::from);
         let options = |line: &[u8]| options_of(&Mounted::parse(line).unwrap(), &earlier).join(",");
-        assert_eq!(options(b"2 1 0:9 / /m ro,noexec,relatime - t d rw,user_id=0"), "context=label,ro,noexec,relatime");
-        assert_eq!(options(b"2 1 0:9 / /m rw - t d ro,lazytime,user_id=0"), "context=label,rw,ro,lazytime,strictatime");
+        assert_eq!(
+            options(b"2 1 0:9 / /m ro,noexec,relatime - t d rw,user_id=0"),
+            "context=label,ro,noexec,relatime"
+        );
+        assert_eq!(
+            options(b"2 1 0:9 / /m rw - t d ro,lazytime,user_id=0"),
+            "context=label,rw,ro,lazytime,strictatime"
+        );
     }
 
     #[test]
     fn inner_mounts_follow_their_ancestors() {
-        let mounts =
-            [(1, 1, "/"), (5, 1, "/m/hidden"), (2, 1, "/m"), (3, 4, "/m/a/b"), (4, 2, "/m/a"), (6, 2, "/m"), (7, 6, "/m/c")];
-        let all = mounts.map(|(id, on, dir)| Mounted::parse(format!("{id} {on} 0:9 / {dir} rw - t d rw").as_bytes()).unwrap());
-        assert_eq!(Vec::from_iter(inner_of(&all[2], &all)), ["/m/a", "/m/a/b"].map(PathBuf::from));
+        let mounts = [
+            (1, 1, "/"),
+            (5, 1, "/m/hidden"),
+            (2, 1, "/m"),
+            (3, 4, "/m/a/b"),
+            (4, 2, "/m/a"),
+            (6, 2, "/m"),
+            (7, 6, "/m/c"),
+        ];
+        let all = mounts.map(|(id, on, dir)| {
+            Mounted::parse(format!("{id} {on} 0:9 / {dir} rw - t d rw").as_bytes()).unwrap()
+        });
+        assert_eq!(
+            Vec::from_iter(inner_of(&all[2], &all)),
+            ["/m/a", "/m/a/b"].map(PathBuf::from)
+        );
     }
 }

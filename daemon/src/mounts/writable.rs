@@ -11,17 +11,27 @@ const LOOK: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Detached {
     looked: Instant,
-    /// Those that the last look has missed. A table that changes during a look can hide a mount, so it takes two.
+    /// Those that the last look has missed. A table that changes during a look can hide a mount, so
+    /// it takes two.
     missed: Vec<u64>,
     gone: Vec<u64>,
 }
 
 impl Mounts {
-    /// Returns the file system and the mount point of each writable mount, and whether the daemon is still restoring its mounts.
+    /// Returns the file system and the mount point of each writable mount, and whether the daemon
+    /// is still restoring its mounts.
     pub(crate) fn writable(&self) -> (Vec<(String, String)>, bool) {
         let (live, has_resumed) = {
             let state = self.state.lock();
-            (Vec::from_iter(state.live.iter().map(|(id, (mounted, _))| (*id, mounted.clone()))), *state.has_resumed.borrow())
+            (
+                Vec::from_iter(
+                    state
+                        .live
+                        .iter()
+                        .map(|(id, (mounted, _))| (*id, mounted.clone())),
+                ),
+                *state.has_resumed.borrow(),
+            )
         };
         let (now, mut detached) = (self.node.cluster().now(), self.detached.lock());
         if now.since(detached.looked) >= LOOK
@@ -29,20 +39,47 @@ impl Mounts {
         {
             // Most remounts never reach the daemon.
             let all = Vec::from_iter(all.iter().filter(|there| !there.has("ro")));
-            let is_seen = |mounted: &Remembered| all.iter().any(|there| there.dir == mounted.dir && mounted.is(there));
-            let missed: Vec<u64> = live.iter().filter(|(_, mounted)| !is_seen(mounted)).map(|(id, _)| *id).collect();
-            let gone = missed.iter().copied().filter(|id| detached.missed.contains(id)).collect();
-            *detached = Detached { looked: now, missed, gone };
+            let is_seen = |mounted: &Remembered| {
+                all.iter()
+                    .any(|there| there.dir == mounted.dir && mounted.is(there))
+            };
+            let missed: Vec<u64> = live
+                .iter()
+                .filter(|(_, mounted)| !is_seen(mounted))
+                .map(|(id, _)| *id)
+                .collect();
+            let gone = missed
+                .iter()
+                .copied()
+                .filter(|id| detached.missed.contains(id))
+                .collect();
+            *detached = Detached {
+                looked: now,
+                missed,
+                gone,
+            };
         }
         let config = self.node.config();
-        let is_replica = |fs: &str| config.fs_named(fs).is_some_and(|(id, _)| config.snapshots_of(id).sites.is_read_only());
+        let is_replica = |fs: &str| {
+            config
+                .fs_named(fs)
+                .is_some_and(|(id, _)| config.snapshots_of(id).sites.is_read_only())
+        };
         let is_writable = |mounted: &Remembered| {
             mounted.device != super::record::ELSEWHERE
                 && mounted.source().snapshot.is_none()
                 && !is_replica(&mounted.fs)
-                && table::MountOptions::parse(&mounted.options, true).is_ok_and(|options| !options.parsed.is_read_only())
+                && table::MountOptions::parse(&mounted.options, true)
+                    .is_ok_and(|options| !options.parsed.is_read_only())
         };
-        let usable = live.into_iter().filter(|(id, mounted)| !detached.gone.contains(id) && is_writable(mounted));
-        (usable.filter_map(|(_, mounted)| Some((mounted.fs, mounted.dir.to_str()?.to_owned()))).collect(), !has_resumed)
+        let usable = live
+            .into_iter()
+            .filter(|(id, mounted)| !detached.gone.contains(id) && is_writable(mounted));
+        (
+            usable
+                .filter_map(|(_, mounted)| Some((mounted.fs, mounted.dir.to_str()?.to_owned())))
+                .collect(),
+            !has_resumed,
+        )
     }
 }

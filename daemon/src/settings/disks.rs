@@ -43,22 +43,39 @@ pub(crate) fn remove_disk(file: &Path, disk: &Path) -> Outcome<()> {
 
 fn with_disk(text: &str, disk: &Path) -> Option<String> {
     let pair = format!("path = {}", toml::Value::from(disk.to_str()?));
-    let is_array = |list: &Spanned<Vec<Spanned<Entry>>>| list.get_ref().first().is_none_or(|entry| is_inline(text, entry));
+    let is_array = |list: &Spanned<Vec<Spanned<Entry>>>| {
+        list.get_ref()
+            .first()
+            .is_none_or(|entry| is_inline(text, entry))
+    };
     let Some(array) = toml::from_str::<Places>(text).ok()?.disk.filter(is_array) else {
         let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
         let last = if text.ends_with('\n') { "" } else { end };
         return Some(format!("{text}{last}{end}[[disk]]{end}{pair}{end}"));
     };
-    let (at, comma) = array.get_ref().last().map_or((array.span().start + 1, ""), |entry| (entry.span().end, ", "));
+    let (at, comma) = array
+        .get_ref()
+        .last()
+        .map_or((array.span().start + 1, ""), |entry| {
+            (entry.span().end, ", ")
+        });
     let (before, after) = text.split_at_checked(at)?;
     Some(format!("{before}{comma}{{ {pair} }}{after}"))
 }
 
 fn without_disk(text: &str, disk: &Path) -> Option<String> {
-    let entries = toml::from_str::<Places>(text).ok()?.disk.map(Spanned::into_inner).unwrap_or_default();
+    let entries = toml::from_str::<Places>(text)
+        .ok()?
+        .disk
+        .map(Spanned::into_inner)
+        .unwrap_or_default();
     let mut text = text.to_owned();
     // The last entry goes first, so that the places of the others stay right.
-    for entry in entries.iter().rev().filter(|entry| entry.get_ref().path.get_ref() == disk) {
+    for entry in entries
+        .iter()
+        .rev()
+        .filter(|entry| entry.get_ref().path.get_ref() == disk)
+    {
         let Range { start, end } = entry.span();
         if is_inline(&text, entry) {
             let rest = text.get(end..)?;
@@ -86,8 +103,12 @@ fn line_start(text: &str, at: usize) -> Option<usize> {
 /// Removes a part of the text, and its line if nothing else is on it.
 fn remove_span(text: &mut String, part: Range<usize>) -> Option<()> {
     let start = line_start(text, part.start)?;
-    let end = text.get(part.end..)?.find('\n').map_or(text.len(), |at| part.end + at + 1);
-    let is_alone = text[start..part.start].trim().is_empty() && text[part.end..end].trim().is_empty();
+    let end = text
+        .get(part.end..)?
+        .find('\n')
+        .map_or(text.len(), |at| part.end + at + 1);
+    let is_alone =
+        text[start..part.start].trim().is_empty() && text[part.end..end].trim().is_empty();
     text.replace_range(if is_alone { start..end } else { part }, "");
     Some(())
 }
@@ -106,7 +127,13 @@ mod tests {
         let (file, link) = (dir.path().join("file"), dir.path().join("link"));
         write_atomically(&file, text.as_bytes(), 0o600).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        assert_eq!((add_disk(&link, Path::new("/b")), add_disk(&link, Path::new("/b"))), (Ok(true), Ok(false)));
+        assert_eq!(
+            (
+                add_disk(&link, Path::new("/b")),
+                add_disk(&link, Path::new("/b"))
+            ),
+            (Ok(true), Ok(false))
+        );
         let added = std::fs::read_to_string(&file).unwrap();
         remove_disk(&link, Path::new("/a")).unwrap();
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -118,17 +145,29 @@ mod tests {
         for (mark, end) in [("", "\n"), ("\u{feff}", "\r\n")] {
             let text = |disks: &str| format!("{mark}{HEAD}{disks}").replace('\n', end);
             let expected = [
-                text("# slot 1\n  [[ disk ]]\n# loud\npath = '/a' # old\n\n[[disk]]\npath = \"/b\"\n"),
+                text(
+                    "# slot 1\n  [[ disk ]]\n# loud\npath = '/a' # old\n\n[[disk]]\npath = \
+                     \"/b\"\n",
+                ),
                 text("# slot 1\n# loud\n # old\n\n[[disk]]\npath = \"/b\"\n"),
             ];
-            assert_eq!(edited(&text("# slot 1\n  [[ disk ]]\n# loud\npath = '/a' # old")), expected);
+            assert_eq!(
+                edited(&text("# slot 1\n  [[ disk ]]\n# loud\npath = '/a' # old")),
+                expected
+            );
         }
     }
 
     #[test]
     fn arrays_stay_arrays() {
         let text = |disks: &str| format!("disk = [{disks}] # all\n{HEAD}");
-        assert_eq!(edited(&text("{path='/a'},")), [text("{path='/a'}, { path = \"/b\" },"), text(" { path = \"/b\" },")]);
+        assert_eq!(
+            edited(&text("{path='/a'},")),
+            [
+                text("{path='/a'}, { path = \"/b\" },"),
+                text(" { path = \"/b\" },")
+            ]
+        );
         assert_eq!(edited(&text(""))[1], text("{ path = \"/b\" }"));
     }
 
@@ -136,7 +175,13 @@ mod tests {
     fn any_path_stays_one_value() {
         let disk = Path::new("/a\"\n[[disk]]\\'");
         let text = with_disk(HEAD, disk).unwrap();
-        assert_eq!(toml::from_str::<Settings>(&text).unwrap().disks, [DiskSetting { path: disk.into() }]);
-        assert_eq!(without_disk(&text, disk).unwrap().trim_end(), HEAD.trim_end());
+        assert_eq!(
+            toml::from_str::<Settings>(&text).unwrap().disks,
+            [DiskSetting { path: disk.into() }]
+        );
+        assert_eq!(
+            without_disk(&text, disk).unwrap().trim_end(),
+            HEAD.trim_end()
+        );
     }
 }

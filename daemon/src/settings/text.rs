@@ -1,13 +1,15 @@
 //! Edits the text of the settings file.
 //!
-//! Invariant: all other text stays as the administrator wrote it, with its comments, line ends and byte order mark.
+//! Invariant: all other text stays as the administrator wrote it, with its comments, line ends and
+//! byte order mark.
 
 use super::{Settings, write_atomically};
 use node::failure::Failure;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Orders the daemon's edits. It forgets removed disks in the background, while commands add others.
+/// Orders the daemon's edits. It forgets removed disks in the background, while commands add
+/// others.
 pub(super) static EDITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
 
 /// Changes the text of the file, but only if the result means `wanted`.
@@ -20,8 +22,15 @@ pub(super) fn edit(
     let file = file.canonicalize()?;
     let old = std::fs::read_to_string(&file)?;
     let text = old.trim_start_matches('\u{feff}');
-    let new = change(text).filter(|new| toml::from_str::<Settings>(new).is_ok_and(|found| found == *wanted));
-    let new = new.ok_or_else(|| Failure::new("write each disk there as a section [[disk]], and try again"))?;
+    let new = change(text)
+        .filter(|new| toml::from_str::<Settings>(new).is_ok_and(|found| found == *wanted));
+    let new = new.ok_or_else(|| {
+        Failure::new("write each disk there as a section [[disk]], and try again")
+    })?;
     let mark = &old[..old.len() - text.len()];
-    Ok(write_atomically(&file, [mark, &new].concat().as_bytes(), file.metadata()?.permissions().mode())?)
+    Ok(write_atomically(
+        &file,
+        [mark, &new].concat().as_bytes(),
+        file.metadata()?.permissions().mode(),
+    )?)
 }

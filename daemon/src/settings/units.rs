@@ -16,8 +16,15 @@ impl TryFrom<String> for UnitPattern {
                 r#"{text:?} is no name of a unit; write names such as "nginx" or "postgresql@*", or "*" for all"#
             ));
         }
-        if [".scope", ".slice", ".socket", ".target", ".timer", ".mount", ".path"].iter().any(|kind| text.ends_with(kind)) {
-            return Err(format!("pulsard restarts only services, and {text} is none"));
+        if [
+            ".scope", ".slice", ".socket", ".target", ".timer", ".mount", ".path",
+        ]
+        .iter()
+        .any(|kind| text.ends_with(kind))
+        {
+            return Err(format!(
+                "pulsard restarts only services, and {text} is none"
+            ));
         }
         Ok(UnitPattern(text))
     }
@@ -32,12 +39,23 @@ impl UnitPattern {
 /// Whether a unit is a service whose name fits a pattern.
 pub(crate) fn matches_unit(pattern: &str, unit: &str) -> bool {
     let fits = |name: &str| {
-        let Some((start, rest)) = pattern.split_once('*') else { return pattern == name };
+        let Some((start, rest)) = pattern.split_once('*') else {
+            return pattern == name;
+        };
         let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
-        let between = name.strip_prefix(start).and_then(|name| name.strip_suffix(end));
-        between.and_then(|text| middle.split('*').try_fold(text, |text, part| Some(text.split_once(part)?.1))).is_some()
+        let between = name
+            .strip_prefix(start)
+            .and_then(|name| name.strip_suffix(end));
+        between
+            .and_then(|text| {
+                middle
+                    .split('*')
+                    .try_fold(text, |text, part| Some(text.split_once(part)?.1))
+            })
+            .is_some()
     };
-    unit.strip_suffix(".service").is_some_and(|short| fits(short) || pattern.ends_with(".service") && fits(unit))
+    unit.strip_suffix(".service")
+        .is_some_and(|short| fits(short) || pattern.ends_with(".service") && fits(unit))
 }
 
 #[cfg(test)]
@@ -46,12 +64,26 @@ mod tests {
 
     #[test]
     fn patterns_match_only_services() {
-        for pattern in ["*", "db@main", "db@main.service", "db@*", "*@*.service", "d*@*in"] {
-            assert!(matches_unit(pattern, "db@main.service") && !matches_unit(pattern, "db@main.scope"), "{pattern}");
+        for pattern in [
+            "*",
+            "db@main",
+            "db@main.service",
+            "db@*",
+            "*@*.service",
+            "d*@*in",
+        ] {
+            assert!(
+                matches_unit(pattern, "db@main.service") && !matches_unit(pattern, "db@main.scope"),
+                "{pattern}"
+            );
         }
         for pattern in ["db", "main", "db@main*main", "*x*", "*ice"] {
             assert!(!matches_unit(pattern, "db@main.service"), "{pattern}");
         }
-        assert!(["", "a b", "-a", "a/b"].into_iter().all(|text| UnitPattern::try_from(text.to_owned()).is_err()));
+        assert!(
+            ["", "a b", "-a", "a/b"]
+                .into_iter()
+                .all(|text| UnitPattern::try_from(text.to_owned()).is_err())
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Starts `pulsar receive` for a replication, on this machine or through ssh.
 //!
-//! Invariant: the host and the path stay text. Neither ssh nor the remote shell can take them for options or commands.
+//! Invariant: the host and the path stay text. Neither ssh nor the remote shell can take them for
+//! options or commands.
 
 use fs::transfer::step::Wants;
 use node::failure::{Cause, Context, Failure, Outcome};
@@ -15,8 +16,8 @@ use tokio::process::{ChildStdin, Command};
 
 /// The name under which the daemon starts its own program as `pulsar`.
 pub const RECEIVER: &str = "pulsar-receiver";
-/// With these options, ssh asks no questions, and ends within a minute after its peer has gone. It prints no banner, and ignores a
-/// terminal and a command in root's settings.
+/// With these options, ssh asks no questions, and ends within a minute after its peer has gone. It
+/// prints no banner, and ignores a terminal and a command in root's settings.
 const SSH_OPTIONS: [&str; 7] = [
     "-oBatchMode=yes",
     "-oConnectTimeout=30",
@@ -30,7 +31,8 @@ const SSH_OPTIONS: [&str; 7] = [
 const STATE_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a target may take to list what it lacks.
 const LACKS_TIME_MAX: Duration = Duration::from_secs(15 * 60);
-/// How long a change of a role, or a drop, may take. It includes a last run, or the last step of one.
+/// How long a change of a role, or a drop, may take. It includes a last run, or the last step of
+/// one.
 const ROLE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The size limit of an address. The configuration holds it.
 const ADDRESS_BYTES_MAX: usize = 1024;
@@ -41,7 +43,8 @@ const ERROR_BYTES_MAX: usize = 600;
 /// How long a receiver may take to explain why it has closed its input.
 const LAST_WORDS_MAX: Duration = Duration::from_secs(5);
 
-/// The target of a replication: `[USER@]HOST:/PATH`, `ssh://[USER@]HOST[:PORT]/PATH`, or an absolute path.
+/// The target of a replication: `[USER@]HOST:/PATH`, `ssh://[USER@]HOST[:PORT]/PATH`, or an
+/// absolute path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
     /// The host with its user, and the port.
@@ -53,14 +56,19 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Address, String> {
-        let bad = |why: &str| format!("{why}; write [USER@]HOST:/PATH, ssh://[USER@]HOST[:PORT]/PATH, or an absolute path");
+        let bad = |why: &str| {
+            format!(
+                "{why}; write [USER@]HOST:/PATH, ssh://[USER@]HOST[:PORT]/PATH, or an absolute path"
+            )
+        };
         if text.len() > ADDRESS_BYTES_MAX || text.contains(char::is_control) {
             return Err(bad("the target is too long, or has a control character"));
         }
         let (authority, path) = match text.strip_prefix("ssh://") {
-            Some(rest) => {
-                rest.find('/').map(|at| (Some(&rest[..at]), &rest[at..])).ok_or_else(|| bad("the target has no path"))?
-            }
+            Some(rest) => rest
+                .find('/')
+                .map(|at| (Some(&rest[..at]), &rest[at..]))
+                .ok_or_else(|| bad("the target has no path"))?,
             None if text.starts_with('/') => (None, text),
             None => match text.find(":/").map(|at| (&text[..at], &text[at + 1..])) {
                 // Another scheme is no host.
@@ -68,23 +76,44 @@ impl FromStr for Address {
                 _ => return Err(bad(&format!("{text:?} is no target"))),
             },
         };
-        let remote = authority.map(|authority| remote(authority).ok_or_else(|| bad(&format!("{authority:?} is no host"))));
-        let path = format!("/{}", Vec::from_iter(path.split('/').filter(|name| !name.is_empty())).join("/"));
-        Ok(Address { remote: remote.transpose()?, path })
+        let remote = authority.map(|authority| {
+            remote(authority).ok_or_else(|| bad(&format!("{authority:?} is no host")))
+        });
+        let path = format!(
+            "/{}",
+            Vec::from_iter(path.split('/').filter(|name| !name.is_empty())).join("/")
+        );
+        Ok(Address {
+            remote: remote.transpose()?,
+            path,
+        })
     }
 }
 
 fn remote(authority: &str) -> Option<(String, Option<u16>)> {
-    let (login, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+    let (login, port) = match authority
+        .rsplit_once(':')
+        .filter(|_| !authority.ends_with(']'))
+    {
         Some((login, port)) => (login, Some(port.parse().ok()?)),
         None => (authority, None),
     };
     let is_word = |word: &str| {
-        !word.is_empty() && !word.starts_with('-') && word.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        !word.is_empty()
+            && !word.starts_with('-')
+            && word
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
     };
-    let (user, host) = login.split_once('@').map_or((None, login), |(user, host)| (Some(user), host));
-    let numbers = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let is_host = numbers.map_or(is_word(host), |numbers| numbers.parse::<std::net::Ipv6Addr>().is_ok());
+    let (user, host) = login
+        .split_once('@')
+        .map_or((None, login), |(user, host)| (Some(user), host));
+    let numbers = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
+    let is_host = numbers.map_or(is_word(host), |numbers| {
+        numbers.parse::<std::net::Ipv6Addr>().is_ok()
+    });
     (is_host && user.is_none_or(is_word)).then(|| (login.into(), port))
 }
 
@@ -122,8 +151,13 @@ fn quote(word: &str) -> String {
 
 /// Reads the report of a receiver. It skips the lines that a login script has printed before.
 pub(super) fn read_report<T: serde::de::DeserializeOwned>(output: &[u8]) -> Outcome<T> {
-    let start = output.windows(2).position(|pair| pair == b"\n{").filter(|_| !output.starts_with(b"{")).unwrap_or(0);
-    serde_json::from_slice(&output[start..]).context(|| "cannot read the target's state; its login must print nothing".into())
+    let start = output
+        .windows(2)
+        .position(|pair| pair == b"\n{")
+        .filter(|_| !output.starts_with(b"{"))
+        .unwrap_or(0);
+    serde_json::from_slice(&output[start..])
+        .context(|| "cannot read the target's state; its login must print nothing".into())
 }
 
 impl Link {
@@ -143,9 +177,19 @@ impl Link {
         };
         let mut words = self.ssh.as_deref().unwrap_or_default().split_whitespace();
         let mut command = Command::new(words.next().unwrap_or("ssh"));
-        command.args(words).args(SSH_OPTIONS).args(port.map(|port| format!("-p{port}")));
-        command.arg("--").arg(login.replace(['[', ']'], "")).arg(self.program.as_deref().map_or_else(|| "pulsar".into(), quote));
-        command.arg("receive").args(options).arg(quote(&self.address.path));
+        command
+            .args(words)
+            .args(SSH_OPTIONS)
+            .args(port.map(|port| format!("-p{port}")));
+        command.arg("--").arg(login.replace(['[', ']'], "")).arg(
+            self.program
+                .as_deref()
+                .map_or_else(|| "pulsar".into(), quote),
+        );
+        command
+            .arg("receive")
+            .args(options)
+            .arg(quote(&self.address.path));
         command
     }
 
@@ -164,21 +208,32 @@ impl Link {
 
     /// Makes the target a replica, and returns its state after that.
     pub(super) async fn demote(&self) -> Outcome<TargetReport> {
-        read_report(&listen(self.receiver(&["--demote", "--state", "--json"]), ROLE_TIME_MAX).await?)
+        read_report(
+            &listen(
+                self.receiver(&["--demote", "--state", "--json"]),
+                ROLE_TIME_MAX,
+            )
+            .await?,
+        )
     }
 
-    /// Promotes a replica of this cluster. Its last step writes through a mount, so the daemon cannot take it.
+    /// Promotes a replica of this cluster. Its last step writes through a mount, so the daemon
+    /// cannot take it.
     pub(super) async fn promote(&self, fs: &str) -> Outcome<String> {
         let mut command = self.own_program();
         command.args(["replicate", "promote", fs]);
-        let output = listen(command, ROLE_TIME_MAX).await.context(|| format!("cannot promote {fs}"))?;
+        let output = listen(command, ROLE_TIME_MAX)
+            .await
+            .context(|| format!("cannot promote {fs}"))?;
         Ok(String::from_utf8_lossy(&output).trim().into())
     }
 }
 
 /// Runs a command without input, and returns its output.
 async fn listen(command: Command, patience: Duration) -> Outcome<Vec<u8>> {
-    converse(command, patience, |_| async { Ok(()) }).await.map(|((), printed)| printed.output)
+    converse(command, patience, |_| async { Ok(()) })
+        .await
+        .map(|((), printed)| printed.output)
 }
 
 /// Reads to the end, and keeps the last bytes.
@@ -201,7 +256,8 @@ pub(super) struct Printed {
     pub(super) warnings: String,
 }
 
-/// Runs a receiver while `feed` writes its input. It may take `patience` after that, and is killed then.
+/// Runs a receiver while `feed` writes its input. It may take `patience` after that, and is killed
+/// then.
 pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
     mut command: Command,
     patience: Duration,
@@ -209,13 +265,26 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
 ) -> Outcome<(T, Printed)> {
     let program = command.as_std().get_program().display().to_string();
     let what = || format!("cannot run {program}");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     // The receiver is no part of systemd's service.
     let mut child = command.env_remove("NOTIFY_SOCKET").spawn().context(what)?;
-    let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+    let pipes = child
+        .stdin
+        .take()
+        .zip(child.stdout.take())
+        .zip(child.stderr.take());
     let ((input, output), errors) = pipes.ok_or_else(|| Failure::new(what()))?;
-    let mut ending =
-        std::pin::pin!(async { tokio::join!(child.wait(), tail(output, OUTPUT_BYTES_MAX), tail(errors, ERROR_BYTES_MAX)) });
+    let mut ending = std::pin::pin!(async {
+        tokio::join!(
+            child.wait(),
+            tail(output, OUTPUT_BYTES_MAX),
+            tail(errors, ERROR_BYTES_MAX)
+        )
+    });
     let (mut feeding, mut ended) = (Box::pin(feed(input)), None);
     let fed = loop {
         tokio::select! {
@@ -226,13 +295,29 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
     };
     drop(feeding);
     if ended.is_none() {
-        ended = tokio::time::timeout(if fed.is_ok() { patience } else { LAST_WORDS_MAX }, ending).await.ok();
+        ended = tokio::time::timeout(
+            if fed.is_ok() {
+                patience
+            } else {
+                LAST_WORDS_MAX
+            },
+            ending,
+        )
+        .await
+        .ok();
     }
     let Some((status, output, errors)) = ended else {
-        return fed.and(Err(Failure::new(format!("the receiver has not answered within {} s", patience.as_secs()))));
+        return fed.and(Err(Failure::new(format!(
+            "the receiver has not answered within {} s",
+            patience.as_secs()
+        ))));
     };
-    let lines = errors.split(|byte| b"\r\n".contains(byte)).filter(|line| !line.is_empty());
-    let warnings = Vec::from_iter(lines.map(|line| show_name(line.strip_prefix(b"pulsar: ").unwrap_or(line)))).join("; ");
+    let lines = errors
+        .split(|byte| b"\r\n".contains(byte))
+        .filter(|line| !line.is_empty());
+    let warnings =
+        Vec::from_iter(lines.map(|line| show_name(line.strip_prefix(b"pulsar: ").unwrap_or(line))))
+            .join("; ");
     let status = status.context(what)?;
     let said = if warnings.is_empty() {
         format!("the receiver has ended with {status}")
@@ -241,7 +326,11 @@ pub(super) async fn converse<T, F: Future<Output = Outcome<T>>>(
     };
     match fed {
         Ok(fed) if status.success() => Ok((fed, Printed { output, warnings })),
-        Ok(_) | Err(Failure { cause: Some(Cause::ReaderGone), .. }) => Err(Failure::new(said)),
+        Ok(_)
+        | Err(Failure {
+            cause: Some(Cause::ReaderGone),
+            ..
+        }) => Err(Failure::new(said)),
         // Either side can be the cause of the other's failure.
         Err(own) => Err(Failure::new(format!("{said} ({own})"))),
     }
@@ -263,24 +352,54 @@ mod tests {
             "ssh://h",
             "ssh://h:x/p",
         ];
-        for text in bad.into_iter().chain(["h:p", "-h:/p", "a;b:/p", "sftp://h/p", "copy", "/a\nb", "ssh://[x]/p", "ssh://::1/p"])
-        {
+        for text in bad.into_iter().chain([
+            "h:p",
+            "-h:/p",
+            "a;b:/p",
+            "sftp://h/p",
+            "copy",
+            "/a\nb",
+            "ssh://[x]/p",
+            "ssh://::1/p",
+        ]) {
             assert!(text.parse::<Address>().is_err(), "{text}");
         }
-        for text in ["/a b", "ssh://h/", "ssh://u@h.example:2222/p", "ssh://[::1]/p", "ssh://u@[::1]:22/p"] {
+        for text in [
+            "/a b",
+            "ssh://h/",
+            "ssh://u@h.example:2222/p",
+            "ssh://[::1]/p",
+            "ssh://u@[::1]:22/p",
+        ] {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
-        assert_eq!(["u@h:/p", "[::1]:/p"].map(str::parse::<Address>), ["ssh://u@h/p", "ssh://[::1]/p"].map(str::parse));
+        assert_eq!(
+            ["u@h:/p", "[::1]:/p"].map(str::parse::<Address>),
+            ["ssh://u@h/p", "ssh://[::1]/p"].map(str::parse)
+        );
     }
 
     #[test]
     fn the_remote_shell_keeps_the_path() {
         let path = "/a b/'$(echo x)';`echo y`\\\"*";
-        let command =
-            Link { address: format!("ssh://h{path}").parse().unwrap(), ssh: None, program: None, config: PathBuf::new() }
-                .receiver(&[]);
-        let quoted = command.as_std().get_args().last().unwrap().display().to_string();
-        let shown = std::process::Command::new("sh").args(["-c", &format!("printf %s {quoted}")]).output().unwrap();
+        let command = Link {
+            address: format!("ssh://h{path}").parse().unwrap(),
+            ssh: None,
+            program: None,
+            config: PathBuf::new(),
+        }
+        .receiver(&[]);
+        let quoted = command
+            .as_std()
+            .get_args()
+            .last()
+            .unwrap()
+            .display()
+            .to_string();
+        let shown = std::process::Command::new("sh")
+            .args(["-c", &format!("printf %s {quoted}")])
+            .output()
+            .unwrap();
         assert_eq!(shown.stdout, path.as_bytes());
     }
 
@@ -288,7 +407,10 @@ mod tests {
     fn a_greeting_hides_no_report() {
         let report = serde_json::to_string_pretty(&TargetReport::default()).unwrap();
         for greeting in ["", "Welcome {all}\n\n"] {
-            assert_eq!(read_report(format!("{greeting}{report}").as_bytes()), Ok(TargetReport::default()));
+            assert_eq!(
+                read_report(format!("{greeting}{report}").as_bytes()),
+                Ok(TargetReport::default())
+            );
         }
     }
 
@@ -296,7 +418,9 @@ mod tests {
     async fn a_hanging_receiver_ends_the_run() {
         let mut command = Command::new("sleep");
         command.arg("1000");
-        let failure = converse(command, Duration::from_millis(10), async |_| Ok(())).await.unwrap_err();
+        let failure = converse(command, Duration::from_millis(10), async |_| Ok(()))
+            .await
+            .unwrap_err();
         assert!(failure.message.contains("has not answered"), "{failure}");
     }
 }

@@ -4,12 +4,15 @@
 //! - `restore` returns files to a snapshot.
 //! - `target` keeps the snapshots of a directory that receives streams.
 //! - `role` admits the receiver of a replica, and promotes it.
-//! - `orders` adds replications, after `trial` has judged the target. `replicas` has their timetable, and `run` carries out one run.
+//! - `orders` adds replications, after `trial` has judged the target. `replicas` has their
+//!   timetable, and `run` carries out one run.
 //! - `link` starts the receiver, here or through ssh. `pace` limits the rate.
 //!
-//! Invariant: a reader that stalls holds up only its own stream. The sender holds no token of a file while it waits.
+//! Invariant: a reader that stalls holds up only its own stream. The sender holds no token of a
+//! file while it waits.
 //!
-//! Excludes: the effect of a stream. The command `pulsar receive` applies it through ordinary system calls.
+//! Excludes: the effect of a stream. The command `pulsar receive` applies it through ordinary
+//! system calls.
 
 mod link;
 mod orders;
@@ -43,7 +46,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The beginning of the error of a stream whose reader has closed its end. The control socket carries only this sentence.
+/// The beginning of the error of a stream whose reader has closed its end. The control socket
+/// carries only this sentence.
 pub(crate) const READER_GONE: &str = "the receiver has gone";
 /// The interval at which a client hears of the progress. It gives up on a silent daemon.
 const TELL_EVERY: Duration = Duration::from_millis(250);
@@ -134,7 +138,8 @@ pub enum Order {
         fs: String,
         /// The address of the copy.
         target: String,
-        /// Whether the run may undo foreign changes there, skip refused files, or fill a target that has lost all.
+        /// Whether the run may undo foreign changes there, skip refused files, or fill a target
+        /// that has lost all.
         force: bool,
     },
     /// Report the replications.
@@ -223,7 +228,12 @@ impl Opened {
     async fn new(node: &Arc<Node>, name: &str) -> Outcome<Opened> {
         node.until_member().await?;
         let (id, fs) = node.filesystem(name).await?;
-        Ok(Opened { node: node.clone(), id, name: name.into(), fs })
+        Ok(Opened {
+            node: node.clone(),
+            id,
+            name: name.into(),
+            fs,
+        })
     }
 
     fn snapshots(&self) -> Snapshots {
@@ -231,32 +241,59 @@ impl Opened {
     }
 
     fn named(&self, name: &str) -> Outcome<Snapshot> {
-        let missing = || Failure::new(format!("{0} has no snapshot {name}; 'pulsar snapshot list {0}' shows them", self.name));
+        let missing = || {
+            Failure::new(format!(
+                "{0} has no snapshot {name}; 'pulsar snapshot list {0}' shows them",
+                self.name
+            ))
+        };
         self.snapshots().named(name).cloned().ok_or_else(missing)
     }
 
     /// Holds a snapshot against the schedule and its expiry, as long as the result lives.
     async fn hold(&self, snapshot: &Snapshot, work: Work) -> SnapshotHold {
-        self.node.hold_snapshot(self.id, snapshot.number, work).await
+        self.node
+            .hold_snapshot(self.id, snapshot.number, work)
+            .await
     }
 
-    /// Takes a snapshot. That of a replication expires after [`Node::note_common`] has named a later one.
+    /// Takes a snapshot. That of a replication expires after [`Node::note_common`] has named a
+    /// later one.
     async fn take(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>) -> Outcome<Snapshot> {
-        let expires = matches!(origin, Origin::Replication(_) | Origin::Received { is_replica: true, .. });
-        self.take_until(name, origin, uuid, expires.then_some(Expiry::AfterNext)).await
+        let expires = matches!(
+            origin,
+            Origin::Replication(_)
+                | Origin::Received {
+                    is_replica: true,
+                    ..
+                }
+        );
+        self.take_until(name, origin, uuid, expires.then_some(Expiry::AfterNext))
+            .await
     }
 
     /// Takes the snapshot that precedes a restore.
     async fn save_present(&self) -> Outcome<Snapshot> {
         let name = format!("before-restore-{}", name_at(now(&self.node)));
-        self.take_until(&name, Origin::Manual, None, Some(self.node.usual_expiry())).await
+        self.take_until(&name, Origin::Manual, None, Some(self.node.usual_expiry()))
+            .await
     }
 
     /// Takes a snapshot with this end. It appends a number to a name that is in use.
-    async fn take_until(&self, name: &str, origin: Origin, uuid: Option<[u8; 16]>, expiry: Option<Expiry>) -> Outcome<Snapshot> {
+    async fn take_until(
+        &self,
+        name: &str,
+        origin: Origin,
+        uuid: Option<[u8; 16]>,
+        expiry: Option<Expiry>,
+    ) -> Outcome<Snapshot> {
         let (mut free, mut number) = (name.to_owned(), 1);
         loop {
-            match self.node.take_snapshot(&self.name, free.clone(), origin.clone(), uuid, expiry).await {
+            match self
+                .node
+                .take_snapshot(&self.name, free.clone(), origin.clone(), uuid, expiry)
+                .await
+            {
                 // Two replications can want one name in the same second.
                 Err(_) if self.snapshots().named(&free).is_some() => number += 1,
                 taken => return taken,
@@ -265,22 +302,33 @@ impl Opened {
         }
     }
 
-    /// Takes a snapshot whose name has a prefix and the time. A replica waits for a whole state, so that it passes no other on.
+    /// Takes a snapshot whose name has a prefix and the time. A replica waits for a whole state, so
+    /// that it passes no other on.
     async fn take_dated(&self, prefix: &str, origin: Origin) -> Outcome<Snapshot> {
         for _ in 0..SNAPSHOT_TRIES_MAX {
-            let taken = self.take(&format!("{prefix}-{}", name_at(now(&self.node))), origin.clone(), None).await?;
+            let taken = self
+                .take(
+                    &format!("{prefix}-{}", name_at(now(&self.node))),
+                    origin.clone(),
+                    None,
+                )
+                .await?;
             if self.is_between_streams(&taken).await? {
                 return Ok(taken);
             }
             self.delete([&taken].into_iter()).await?;
             tokio::time::sleep(SNAPSHOT_PAUSE).await;
         }
-        Err(Failure::new("this replica stays in the middle of a stream from its own source"))
+        Err(Failure::new(
+            "this replica stays in the middle of a stream from its own source",
+        ))
     }
 
     /// Deletes those of these snapshots that nobody holds.
     async fn delete<'a>(&self, snapshots: impl Iterator<Item = &'a Snapshot>) -> Outcome<()> {
-        self.node.delete_snapshots(self.id, snapshots.map(|snapshot| snapshot.number).collect()).await
+        self.node
+            .delete_snapshots(self.id, snapshots.map(|snapshot| snapshot.number).collect())
+            .await
     }
 
     async fn change(&self, command: SnapshotCommand) -> Outcome<()> {
@@ -299,14 +347,23 @@ fn now(node: &Node) -> u64 {
 }
 
 fn socket(fd: Option<OwnedFd>) -> Outcome<tokio::net::UnixStream> {
-    let socket = std::os::unix::net::UnixStream::from(fd.ok_or_else(|| Failure::new("the request came without a socket"))?);
-    let socket = socket.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(socket));
+    let socket = std::os::unix::net::UnixStream::from(
+        fd.ok_or_else(|| Failure::new("the request came without a socket"))?,
+    );
+    let socket = socket
+        .set_nonblocking(true)
+        .and_then(|()| tokio::net::UnixStream::from_std(socket));
     socket.context(|| "cannot use the socket of the request".into())
 }
 
 impl Commands {
     /// Carries out an order, and reports its progress.
-    pub(crate) async fn transfer(&self, order: Order, fd: Option<OwnedFd>, answers: &Answers) -> Outcome<Answer> {
+    pub(crate) async fn transfer(
+        &self,
+        order: Order,
+        fd: Option<OwnedFd>,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
         let meter = Arc::new(Meter::default());
         tokio::select! {
             biased;
@@ -315,52 +372,123 @@ impl Commands {
         }
     }
 
-    async fn carry_out(&self, order: Order, fd: Option<OwnedFd>, meter: &Arc<Meter>) -> Outcome<Answer> {
+    async fn carry_out(
+        &self,
+        order: Order,
+        fd: Option<OwnedFd>,
+        meter: &Arc<Meter>,
+    ) -> Outcome<Answer> {
         let open = |fs| Opened::new(&self.node, fs);
         let report = |report| Ok(Answer::Transfer(report));
         match &order {
-            Order::Diff { fs, sides, scope } => {
-                report(TransferReport::Differences(open(fs).await?.diff(sides, scope, meter).await?))
-            }
-            Order::Send { fs, from, to, scope, position } => {
+            Order::Diff { fs, sides, scope } => report(TransferReport::Differences(
+                open(fs).await?.diff(sides, scope, meter).await?,
+            )),
+            Order::Send {
+                fs,
+                from,
+                to,
+                scope,
+                position,
+            } => {
                 let fs = open(fs).await?;
                 let stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
-                fs.send(&stream, socket(fd)?, Duration::MAX, meter).await.map(|_| Answer::done(""))
+                fs.send(&stream, socket(fd)?, Duration::MAX, meter)
+                    .await
+                    .map(|_| Answer::done(""))
             }
-            Order::SendSteps { fs, sides: (from, to), scope, exclude, position } => {
-                let (fs, header) = (open(fs).await?, Header { exclude: [exclude.clone(), exclude.clone()], ..Header::default() });
+            Order::SendSteps {
+                fs,
+                sides: (from, to),
+                scope,
+                exclude,
+                position,
+            } => {
+                let (fs, header) = (
+                    open(fs).await?,
+                    Header {
+                        exclude: [exclude.clone(), exclude.clone()],
+                        ..Header::default()
+                    },
+                );
                 let mut stream = fs.stream(from.as_deref(), to, scope.clone(), *position)?;
-                stream.steps = Some(Request { header, ..Request::default() });
-                fs.send(&stream, socket(fd)?, Duration::MAX, meter).await.map(|_| Answer::done(""))
+                stream.steps = Some(Request {
+                    header,
+                    ..Request::default()
+                });
+                fs.send(&stream, socket(fd)?, Duration::MAX, meter)
+                    .await
+                    .map(|_| Answer::done(""))
             }
-            Order::Verify { fs, target } => {
-                report(TransferReport::Verified(Box::pin(self.verify_now(&open(fs).await?, target, meter)).await?))
-            }
+            Order::Verify { fs, target } => report(TransferReport::Verified(
+                Box::pin(self.verify_now(&open(fs).await?, target, meter)).await?,
+            )),
             Order::Repair { fs, target } => {
-                Box::pin(self.replicate_now(&open(fs).await?, target, run::Trigger::Repair, meter)).await.map(Answer::done)
+                Box::pin(self.replicate_now(&open(fs).await?, target, run::Trigger::Repair, meter))
+                    .await
+                    .map(Answer::done)
             }
-            Order::Locate { fs, snapshot, path } => report(TransferReport::Scope(open(fs).await?.locate(snapshot, path).await?)),
-            Order::Restore { fs, order } => {
-                report(TransferReport::Restored(open(fs).await?.restore(order.clone(), meter).await?))
-            }
+            Order::Locate { fs, snapshot, path } => report(TransferReport::Scope(
+                open(fs).await?.locate(snapshot, path).await?,
+            )),
+            Order::Restore { fs, order } => report(TransferReport::Restored(
+                open(fs).await?.restore(order.clone(), meter).await?,
+            )),
             Order::Bases { fs, dir } => report(TransferReport::Bases(open(fs).await?.bases(dir))),
-            Order::Received { fs, dir, subject } => open(fs).await?.keep_received(dir, subject).await.map(Answer::done),
-            Order::Add { fs, target, every_s, ssh } => {
-                let wish = Wish { target: target.clone(), every_s: *every_s, ssh: ssh.clone(), ..Wish::default() };
-                Box::pin(self.add_replica(&open(fs).await?, &wish, meter)).await.map(Answer::done)
+            Order::Received { fs, dir, subject } => open(fs)
+                .await?
+                .keep_received(dir, subject)
+                .await
+                .map(Answer::done),
+            Order::Add {
+                fs,
+                target,
+                every_s,
+                ssh,
+            } => {
+                let wish = Wish {
+                    target: target.clone(),
+                    every_s: *every_s,
+                    ssh: ssh.clone(),
+                    ..Wish::default()
+                };
+                Box::pin(self.add_replica(&open(fs).await?, &wish, meter))
+                    .await
+                    .map(Answer::done)
             }
-            Order::Replicate { fs, wish } => Box::pin(self.add_replica(&open(fs).await?, wish, meter)).await.map(Answer::done),
+            Order::Replicate { fs, wish } => {
+                Box::pin(self.add_replica(&open(fs).await?, wish, meter))
+                    .await
+                    .map(Answer::done)
+            }
             Order::Demote { fs } => self.demote(&open(fs).await?, meter).await.map(Answer::done),
-            Order::Role { fs, order } => Box::pin(open(fs).await?.follow_role_order(order, fd)).await,
-            Order::Roles => self.node.until_member().await.and_then(|()| report(TransferReport::Roles(role::roles(&self.node)))),
-            Order::Remove { fs, target } => self.remove_replica(&open(fs).await?, target).await.map(Answer::done),
+            Order::Role { fs, order } => {
+                Box::pin(open(fs).await?.follow_role_order(order, fd)).await
+            }
+            Order::Roles => self
+                .node
+                .until_member()
+                .await
+                .and_then(|()| report(TransferReport::Roles(role::roles(&self.node)))),
+            Order::Remove { fs, target } => self
+                .remove_replica(&open(fs).await?, target)
+                .await
+                .map(Answer::done),
             Order::Run { fs, target, force } => {
-                let trigger = if *force { run::Trigger::Force } else { run::Trigger::Command };
-                self.replicate_now(&open(fs).await?, target, trigger, meter).await.map(Answer::done)
+                let trigger = if *force {
+                    run::Trigger::Force
+                } else {
+                    run::Trigger::Command
+                };
+                self.replicate_now(&open(fs).await?, target, trigger, meter)
+                    .await
+                    .map(Answer::done)
             }
-            Order::Status => {
-                self.node.until_member().await.and_then(|()| report(TransferReport::Replicas(replicas::status(&self.node))))
-            }
+            Order::Status => self
+                .node
+                .until_member()
+                .await
+                .and_then(|()| report(TransferReport::Replicas(replicas::status(&self.node)))),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Adds, changes, reverses and removes replications.
 //!
 //! Invariants:
-//! - A run starts a program as root. So a node runs only the orders that were given on it, unless it allows services of root.
+//! - A run starts a program as root. So a node runs only the orders that were given on it, unless
+//!   it allows services of root.
 //! - The configuration gets a new order only after its target has answered, and can hold the copy.
 //!
 //! Excludes: the judgement of a target's report (`trial`), and the runs (`replicas`).
@@ -25,7 +26,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The directory within the state directory that has an empty file for each order that was given on this node.
+/// The directory within the state directory that has an empty file for each order that was given on
+/// this node.
 const CONSENTS: &str = "replications";
 /// The interval between two runs, unless the order names one.
 const EVERY_S: u64 = 15 * 60;
@@ -82,12 +84,20 @@ pub(super) struct Route {
 
 impl Route {
     fn consent(&self, settings: &Settings) -> PathBuf {
-        let Route { uuid, target, ssh, program } = self;
+        let Route {
+            uuid,
+            target,
+            ssh,
+            program,
+        } = self;
         let order = match program {
             None => serde_json::json!([uuid, target, ssh]),
             Some(program) => serde_json::json!([uuid, target, ssh, program]),
         };
-        settings.state_dir.join(CONSENTS).join(blake3::hash(order.to_string().as_bytes()).to_hex().as_str())
+        settings
+            .state_dir
+            .join(CONSENTS)
+            .join(blake3::hash(order.to_string().as_bytes()).to_hex().as_str())
     }
 
     fn record_consent(&self, settings: &Settings) -> Outcome<()> {
@@ -95,7 +105,9 @@ impl Route {
         let record = || {
             let dir = file.parent().unwrap_or(&file);
             std::fs::create_dir_all(dir).and_then(|()| std::fs::File::create(&file)?.sync_all())?;
-            dir.ancestors().take(2).try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+            dir.ancestors()
+                .take(2)
+                .try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
         };
         tokio::task::block_in_place(record).context(|| format!("cannot write {}", file.display()))
     }
@@ -107,7 +119,11 @@ impl Route {
 
 /// The directory that a replication copies.
 pub(super) fn dir_of(options: &ReplicaOptions) -> Path {
-    let names = options.dir.iter().flat_map(|dir| dir.split('/')).filter(|name| !name.is_empty());
+    let names = options
+        .dir
+        .iter()
+        .flat_map(|dir| dir.split('/'))
+        .filter(|name| !name.is_empty());
     names.fold(Path::default(), |above, name| above.join(name.as_bytes()))
 }
 
@@ -117,12 +133,22 @@ fn usage(text: impl Into<String>) -> Failure {
 
 impl Wish {
     /// The orders and the options that result from this wish.
-    fn applied_to(&self, old: Option<(Replica, ReplicaOptions)>, is_remote: bool) -> Outcome<(Replica, ReplicaOptions)> {
+    fn applied_to(
+        &self,
+        old: Option<(Replica, ReplicaOptions)>,
+        is_remote: bool,
+    ) -> Outcome<(Replica, ReplicaOptions)> {
         let (new, old) = (self.options.clone(), old.filter(|_| !self.reset));
-        let every =
-            self.every_s.or(old.as_ref().filter(|(_, old)| old.at.is_some() || new.at.is_none()).map(|(old, _)| old.every));
+        let every = self.every_s.or(old
+            .as_ref()
+            .filter(|(_, old)| old.at.is_some() || new.at.is_none())
+            .map(|(old, _)| old.every));
         let (old, kept) = old.unwrap_or_default();
-        let exclude = if new.exclude.is_empty() { kept.exclude } else { new.exclude };
+        let exclude = if new.exclude.is_empty() {
+            kept.exclude
+        } else {
+            new.exclude
+        };
         let options = ReplicaOptions {
             at: new.at.or(kept.at),
             rate: new.rate.or(kept.rate).filter(|rate| *rate != 0),
@@ -131,7 +157,10 @@ impl Wish {
             in_place: new.in_place || kept.in_place && !self.stages,
             program: new.program.or(kept.program),
         };
-        let (every, ssh) = (every.unwrap_or(if options.at.is_some() { DAY_S } else { EVERY_S }), self.ssh.clone().or(old.ssh));
+        let (every, ssh) = (
+            every.unwrap_or(if options.at.is_some() { DAY_S } else { EVERY_S }),
+            self.ssh.clone().or(old.ssh),
+        );
         if every == 0 {
             return Err(usage("the interval must be at least one second"));
         }
@@ -139,54 +168,123 @@ impl Wish {
             return Err(usage("--rate must be at least 16K; add a unit, as in 10M"));
         }
         if !is_remote && (ssh.is_some() || options.program.is_some()) {
-            return Err(usage("--ssh and --remote-program need a target on another machine"));
+            return Err(usage(
+                "--ssh and --remote-program need a target on another machine",
+            ));
         }
-        if [&ssh, &options.program, &options.dir].into_iter().flatten().any(|text| text.len() > TEXT_BYTES_MAX) {
-            return Err(usage(format!("--ssh, --remote-program and --dir have at most {TEXT_BYTES_MAX} bytes")));
+        if [&ssh, &options.program, &options.dir]
+            .into_iter()
+            .flatten()
+            .any(|text| text.len() > TEXT_BYTES_MAX)
+        {
+            return Err(usage(format!(
+                "--ssh, --remote-program and --dir have at most {TEXT_BYTES_MAX} bytes"
+            )));
         }
-        Ok((Replica { every, ssh, ..Replica::default() }, options))
+        Ok((
+            Replica {
+                every,
+                ssh,
+                ..Replica::default()
+            },
+            options,
+        ))
     }
 }
 
 impl Opened {
     pub(super) fn replica(&self, target: &str) -> Outcome<(Replica, ReplicaOptions)> {
-        let missing = || format!("{} has no replication to {target}; 'pulsar replicate status' lists them", self.name);
+        let missing = || {
+            format!(
+                "{} has no replication to {target}; 'pulsar replicate status' lists them",
+                self.name
+            )
+        };
         let mut all = self.snapshots();
-        let replica = all.replicas.remove(target).ok_or_else(|| Failure::new(missing()))?;
-        Ok((replica, all.sites.options.remove(target).unwrap_or_default()))
+        let replica = all
+            .replicas
+            .remove(target)
+            .ok_or_else(|| Failure::new(missing()))?;
+        Ok((
+            replica,
+            all.sites.options.remove(target).unwrap_or_default(),
+        ))
     }
 
-    pub(super) fn route(&self, target: &str, (replica, options): &(Replica, ReplicaOptions)) -> Route {
-        Route { uuid: self.uuid(), target: target.into(), ssh: replica.ssh.clone(), program: options.program.clone() }
+    pub(super) fn route(
+        &self,
+        target: &str,
+        (replica, options): &(Replica, ReplicaOptions),
+    ) -> Route {
+        Route {
+            uuid: self.uuid(),
+            target: target.into(),
+            ssh: replica.ssh.clone(),
+            program: options.program.clone(),
+        }
     }
 
     /// Judges the report of a target.
-    pub(super) fn judge<T>(&self, target: &TargetReport, judge: impl FnOnce(&Pair<'_>) -> Result<T, String>) -> Outcome<T> {
-        judge(&Pair { uuid: self.uuid(), own: &self.snapshots(), target }).map_err(Failure::new)
+    pub(super) fn judge<T>(
+        &self,
+        target: &TargetReport,
+        judge: impl FnOnce(&Pair<'_>) -> Result<T, String>,
+    ) -> Outcome<T> {
+        judge(&Pair {
+            uuid: self.uuid(),
+            own: &self.snapshots(),
+            target,
+        })
+        .map_err(Failure::new)
     }
 }
 
 impl Commands {
     pub(super) fn link(&self, route: &Route) -> Outcome<Link> {
-        let Route { target, ssh, program, .. } = route.clone();
-        Ok(Link { address: target.parse().map_err(usage)?, ssh, program, config: self.config.clone() })
+        let Route {
+            target,
+            ssh,
+            program,
+            ..
+        } = route.clone();
+        Ok(Link {
+            address: target.parse().map_err(usage)?,
+            ssh,
+            program,
+            config: self.config.clone(),
+        })
     }
 
-    /// Makes sure that a target can take the copy. Returns whether this replica must be promoted for that.
-    async fn try_target(fs: &Opened, link: &Link, options: &ReplicaOptions, start: Start, meter: &Meter) -> Outcome<bool> {
+    /// Makes sure that a target can take the copy. Returns whether this replica must be promoted
+    /// for that.
+    async fn try_target(
+        fs: &Opened,
+        link: &Link,
+        options: &ReplicaOptions,
+        start: Start,
+        meter: &Meter,
+    ) -> Outcome<bool> {
         meter.set("asking the target", 0, 0);
         let mut report = link.state().await?;
         let misfit = fs.forget_misfits(&mut report, &dir_of(options)).await?;
         if !reads_steps(&report) && (start == Start::Adopt || !options.exclude.is_empty()) {
             bail!("{NEEDS_STAGING}");
         }
-        let advise = |why: String| Vec::from_iter([why].into_iter().chain(misfit.clone())).join(". ");
-        fs.judge(&report, |pair| pair.check_place(start != Start::Plain).map_err(advise))?;
+        let advise =
+            |why: String| Vec::from_iter([why].into_iter().chain(misfit.clone())).join(". ");
+        fs.judge(&report, |pair| {
+            pair.check_place(start != Start::Plain).map_err(advise)
+        })?;
         if start != Start::Reverse {
-            return fs.judge(&report, |pair| pair.check_role().and_then(|()| pair.turns_by_itself()));
+            return fs.judge(&report, |pair| {
+                pair.check_role().and_then(|()| pair.turns_by_itself())
+            });
         }
-        let is_replica =
-            fs.judge(&report, |pair| pair.check_reversal().map_err(advise).map(|()| pair.role() == Some(Role::Replica)))?;
+        let is_replica = fs.judge(&report, |pair| {
+            pair.check_reversal()
+                .map_err(advise)
+                .map(|()| pair.role() == Some(Role::Replica))
+        })?;
         if fs.snapshots().sites.is_read_only()
             && let count @ 1.. = Box::pin(fs.last_received()).await?.newest_lacks()
         {
@@ -196,72 +294,142 @@ impl Commands {
             );
         }
         meter.set("making the target a replica", 0, 0);
-        let report = if is_replica { report } else { link.demote().await? };
-        fs.judge(&report, |pair| pair.check_hand_over().map(|()| pair.own.sites.is_read_only()))
+        let report = if is_replica {
+            report
+        } else {
+            link.demote().await?
+        };
+        fs.judge(&report, |pair| {
+            pair.check_hand_over()
+                .map(|()| pair.own.sites.is_read_only())
+        })
     }
 
-    /// Lets each other node that may take a replication over try its target. Returns a line for each result.
+    /// Lets each other node that may take a replication over try its target. Returns a line for
+    /// each result.
     async fn try_from_others(&self, route: &Route) -> Vec<String> {
         let (config, local) = (self.node.config(), self.node.cluster().local());
         let others = Vec::from_iter(config.up().into_iter().filter(|node| *node != local));
         if others.is_empty() || config.level < Level::HOLDS {
             return Vec::new();
         }
-        let mut replies = self.node.ask_for_target(&others, serde_json::json!(route), TRIAL_TIME_MAX).await;
+        let mut replies = self
+            .node
+            .ask_for_target(&others, serde_json::json!(route), TRIAL_TIME_MAX)
+            .await;
         let lines = others.iter().filter_map(|node| {
             let name = node_name(&config, *node);
-            let reply = replies
-                .remove(node)
-                .and_then(|reply| serde_json::from_value::<Option<Result<(), String>>>(reply["tried"].clone()).ok());
-            Some(match reply.unwrap_or_else(|| Some(Err("it has not answered".into())))? {
-                Ok(()) => format!("{name} can take over"),
-                Err(why) => {
-                    let text = format!("{name} cannot take over the replication to {}: {why}", route.target);
-                    self.node.events().add(Kind::Task, true, text.clone());
-                    format!("warning: {text}")
-                }
-            })
+            let reply = replies.remove(node).and_then(|reply| {
+                serde_json::from_value::<Option<Result<(), String>>>(reply["tried"].clone()).ok()
+            });
+            Some(
+                match reply.unwrap_or_else(|| Some(Err("it has not answered".into())))? {
+                    Ok(()) => format!("{name} can take over"),
+                    Err(why) => {
+                        let text = format!(
+                            "{name} cannot take over the replication to {}: {why}",
+                            route.target
+                        );
+                        self.node.events().add(Kind::Task, true, text.clone());
+                        format!("warning: {text}")
+                    }
+                },
+            )
         });
         let lines = Vec::from_iter(lines);
-        if lines.is_empty() { vec!["no other node may take over; repeat this command there to allow it".into()] } else { lines }
+        if lines.is_empty() {
+            vec!["no other node may take over; repeat this command there to allow it".into()]
+        } else {
+            lines
+        }
     }
 
     /// Tries a target for another node. `None` if this node may not take over.
     async fn try_for_other(&self, route: serde_json::Value) -> Option<Result<(), String>> {
-        let (route, settings) = (serde_json::from_value::<Route>(route).ok()?, Settings::load(&self.config).ok()?);
-        let link = self.link(&route).ok().filter(|link| link.address.is_remote() && route.has_consent(&settings))?;
-        Some(link.state().await.map(drop).map_err(|failure| failure.message))
+        let (route, settings) = (
+            serde_json::from_value::<Route>(route).ok()?,
+            Settings::load(&self.config).ok()?,
+        );
+        let link = self
+            .link(&route)
+            .ok()
+            .filter(|link| link.address.is_remote() && route.has_consent(&settings))?;
+        Some(
+            link.state()
+                .await
+                .map(drop)
+                .map_err(|failure| failure.message),
+        )
     }
 
     pub(super) fn answer_for_targets(self: &Arc<Self>) {
         let this = Arc::downgrade(self);
         self.node.answer_for_targets(Arc::new(move |route| {
             let this = this.upgrade();
-            Box::pin(async move { Some(serde_json::json!({ "tried": this?.try_for_other(route).await })) })
+            Box::pin(async move {
+                Some(serde_json::json!({ "tried": this?.try_for_other(route).await }))
+            })
         }));
     }
 
-    pub(super) async fn add_replica(&self, fs: &Opened, wish: &Wish, meter: &Meter) -> Outcome<String> {
-        let (address, settings) = (wish.target.parse::<Address>().map_err(usage)?, Settings::load(&self.config)?);
+    pub(super) async fn add_replica(
+        &self,
+        fs: &Opened,
+        wish: &Wish,
+        meter: &Meter,
+    ) -> Outcome<String> {
+        let (address, settings) = (
+            wish.target.parse::<Address>().map_err(usage)?,
+            Settings::load(&self.config)?,
+        );
         let (target, name, node) = (address.to_string(), &fs.name, self.node.cluster().local());
         let old = fs.replica(&target).ok();
-        let (mut orders, mut notes) = (wish.applied_to(old.clone(), address.is_remote())?, Vec::new());
+        let (mut orders, mut notes) = (
+            wish.applied_to(old.clone(), address.is_remote())?,
+            Vec::new(),
+        );
         if wish.start == Start::Reverse && orders.1.exclude.is_empty() && !wish.reset {
-            orders.1.exclude = Box::pin(fs.last_received()).await?.newest_exclusions().patterns().into();
-            notes.extend((!orders.1.exclude.is_empty()).then(|| format!("the runs still leave out {:?}", orders.1.exclude)));
+            orders.1.exclude = Box::pin(fs.last_received())
+                .await?
+                .newest_exclusions()
+                .patterns()
+                .into();
+            notes.extend(
+                (!orders.1.exclude.is_empty())
+                    .then(|| format!("the runs still leave out {:?}", orders.1.exclude)),
+            );
         }
-        if wish.start == Start::Plain && old.as_ref().is_some_and(|(old, kept)| old.last.is_some() && kept.dir != orders.1.dir) {
-            notes.push(format!("warning: the copy has another directory, so it needs 'pulsar replicate verify {name} --repair'"));
+        if wish.start == Start::Plain
+            && old
+                .as_ref()
+                .is_some_and(|(old, kept)| old.last.is_some() && kept.dir != orders.1.dir)
+        {
+            notes.push(format!(
+                "warning: the copy has another directory, so it needs 'pulsar replicate verify \
+                 {name} --repair'"
+            ));
         }
         let route = fs.route(&target, &orders);
         let is_known = old.is_some_and(|old| fs.route(&target, &old).consent(&settings).exists());
-        for (option, given, used) in [("ssh", &wish.ssh, &route.ssh), ("remote-program", &wish.options.program, &route.program)] {
+        for (option, given, used) in [
+            ("ssh", &wish.ssh, &route.ssh),
+            ("remote-program", &wish.options.program, &route.program),
+        ] {
             // This node would run the command of another node's administrator as root.
             if let Some(used) = used.as_ref().filter(|_| given.is_none() && !is_known) {
-                return Err(usage(format!("the replication has --{option} {used:?}; repeat that option on this node")));
+                return Err(usage(format!(
+                    "the replication has --{option} {used:?}; repeat that option on this node"
+                )));
             }
         }
-        let (replica, options) = (Replica { node, added: now(&self.node), ..orders.0 }, orders.1);
+        let (replica, options) = (
+            Replica {
+                node,
+                added: now(&self.node),
+                ..orders.0
+            },
+            orders.1,
+        );
         if let Some(dir) = &options.dir {
             let found = fs.fs.lookup_path(dir.trim_matches('/').as_bytes()).await;
             if !found.is_ok_and(|found| found.kind == fs::FileKind::Directory) {
@@ -277,23 +445,39 @@ impl Commands {
             Ok(false) => {}
             Ok(true) => notes.push(link.promote(name).await?),
             // An administrator must be able to change the interval while the link is down.
-            Err(why) if is_known && wish.start == Start::Plain && route.consent(&settings).exists() => {
+            Err(why)
+                if is_known && wish.start == Start::Plain && route.consent(&settings).exists() =>
+            {
                 notes.push(format!("warning: the target does not work now: {why}"));
             }
             Err(why) => bail!("cannot copy {name} to {target}: {why}"),
         }
         self.node.require(Level::SNAPSHOTS).await?;
         // The timetable must not begin the first run, if that is a special one.
-        let task_lock = if wish.start == Start::Plain { None } else { Some(fs.wait_for_task_lock(&target, meter).await?) };
+        let task_lock = if wish.start == Start::Plain {
+            None
+        } else {
+            Some(fs.wait_for_task_lock(&target, meter).await?)
+        };
         route.record_consent(&settings)?;
         let every = duration(replica.every);
         if self.node.config().level >= Level::HOLDS {
-            self.node.change_sites(fs.id, SiteCommand::Replicate(target.clone(), Box::new((replica, options)))).await?;
+            self.node
+                .change_sites(
+                    fs.id,
+                    SiteCommand::Replicate(target.clone(), Box::new((replica, options))),
+                )
+                .await?;
         } else {
-            fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica))).await?;
+            fs.change(SnapshotCommand::Replicate(target.clone(), Some(replica)))
+                .await?;
         }
         if task_lock.is_some() {
-            let trigger = if wish.start == Start::Adopt { Trigger::Repair } else { Trigger::Force };
+            let trigger = if wish.start == Start::Adopt {
+                Trigger::Repair
+            } else {
+                Trigger::Force
+            };
             notes.push(Box::pin(self.replicate(fs, &target, trigger, meter)).await?);
         }
         if address.is_remote() {
@@ -301,35 +485,61 @@ impl Commands {
             notes.extend(self.try_from_others(&route).await);
         }
         let node = node_name(&self.node.config(), node);
-        let done = format!("{node} copies {name} to {target} every {every}; 'pulsar replicate status' shows the runs");
+        let done = format!(
+            "{node} copies {name} to {target} every {every}; 'pulsar replicate status' shows the \
+             runs"
+        );
         Ok(Vec::from_iter([done].into_iter().chain(notes)).join("\n"))
     }
 
     pub(super) async fn remove_replica(&self, fs: &Opened, target: &str) -> Outcome<String> {
-        let file = fs.route(target, &fs.replica(target)?).consent(&Settings::load(&self.config)?);
-        fs.change(SnapshotCommand::Replicate(target.into(), None)).await?;
+        let file = fs
+            .route(target, &fs.replica(target)?)
+            .consent(&Settings::load(&self.config)?);
+        fs.change(SnapshotCommand::Replicate(target.into(), None))
+            .await?;
         // Another node may have got the order.
         let _ = std::fs::remove_file(file);
         let (all, origin, name) = (fs.snapshots(), Origin::Replication(target.into()), &fs.name);
-        let left = all.shown().filter(|snapshot| snapshot.title.origin == origin).map(|snapshot| snapshot.title.name.as_str());
+        let left = all
+            .shown()
+            .filter(|snapshot| snapshot.title.origin == origin)
+            .map(|snapshot| snapshot.title.name.as_str());
         let advice = match Vec::from_iter(left).join(" ") {
             left if left.is_empty() => left,
             left => format!(
-                "\na new replication and the way back need its snapshots; to free them: pulsar snapshot delete {name} {left}"
+                "\na new replication and the way back need its snapshots; to free them: pulsar \
+                 snapshot delete {name} {left}"
             ),
         };
-        Ok(format!("{name} is no longer copied to {target}, which keeps its files{advice}"))
+        Ok(format!(
+            "{name} is no longer copied to {target}, which keeps its files{advice}"
+        ))
     }
 
     /// Makes a file system a replica, and sends its last changes to its copies.
     pub(super) async fn demote(&self, fs: &Opened, meter: &Meter) -> Outcome<String> {
-        let usage = fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
-        if !fs.snapshots().sites.is_read_only() && !usage.is_partial && usage.available() < REPLICA_FREE_MIN {
-            bail!("{} is full, so it could take no stream; remove files first, because nobody can do that in a replica", fs.name);
+        let usage = fs
+            .fs
+            .disk()
+            .usage()
+            .await
+            .context(|| "the free space is unknown".into())?;
+        if !fs.snapshots().sites.is_read_only()
+            && !usage.is_partial
+            && usage.available() < REPLICA_FREE_MIN
+        {
+            bail!(
+                "{} is full, so it could take no stream; remove files first, because nobody can \
+                 do that in a replica",
+                fs.name
+            );
         }
         fs.demote(fs.snapshots().sites.changes).await?;
-        let mut lines =
-            vec![format!("{0} is a replica: programs can only read it, until 'pulsar replicate promote {0}'", fs.name)];
+        let mut lines = vec![format!(
+            "{0} is a replica: programs can only read it, until 'pulsar replicate promote {0}'",
+            fs.name
+        )];
         for target in fs.snapshots().replicas.keys() {
             let last_run = Box::pin(self.replicate_now(fs, target, Trigger::Command, meter)).await;
             lines.push(last_run.unwrap_or_else(|why| format!("its last changes stay here: {why}")));
@@ -345,19 +555,69 @@ mod tests {
 
     #[test]
     fn an_omitted_option_stays() {
-        let options = ReplicaOptions { rate: Some(1 << 20), exclude: vec!["*.tmp".into()], ..ReplicaOptions::default() };
-        let first =
-            Wish { ssh: Some("ssh -C".into()), options: options.clone(), ..Wish::default() }.applied_to(None, true).unwrap();
+        let options = ReplicaOptions {
+            rate: Some(1 << 20),
+            exclude: vec!["*.tmp".into()],
+            ..ReplicaOptions::default()
+        };
+        let first = Wish {
+            ssh: Some("ssh -C".into()),
+            options: options.clone(),
+            ..Wish::default()
+        }
+        .applied_to(None, true)
+        .unwrap();
         assert_eq!(first.0.every, EVERY_S);
-        let at_night =
-            Wish { options: ReplicaOptions { at: Some(TimeOfDay::default()), ..ReplicaOptions::default() }, ..Wish::default() };
+        let at_night = Wish {
+            options: ReplicaOptions {
+                at: Some(TimeOfDay::default()),
+                ..ReplicaOptions::default()
+            },
+            ..Wish::default()
+        };
         let second = at_night.applied_to(Some(first.clone()), true).unwrap();
-        assert_eq!(second, (Replica { every: DAY_S, ..first.0 }, ReplicaOptions { at: Some(TimeOfDay::default()), ..options }));
-        let in_place = (second.0.clone(), ReplicaOptions { in_place: true, ..second.1.clone() });
-        let lifts =
-            Wish { options: ReplicaOptions { rate: Some(0), ..ReplicaOptions::default() }, stages: true, ..Wish::default() };
-        assert_eq!(lifts.applied_to(Some(in_place), true).unwrap().1, ReplicaOptions { rate: None, ..second.1.clone() });
-        let reset = Wish { reset: true, ..Wish::default() };
-        assert_eq!(reset.applied_to(Some(second), true), Wish::default().applied_to(None, true));
+        assert_eq!(
+            second,
+            (
+                Replica {
+                    every: DAY_S,
+                    ..first.0
+                },
+                ReplicaOptions {
+                    at: Some(TimeOfDay::default()),
+                    ..options
+                }
+            )
+        );
+        let in_place = (
+            second.0.clone(),
+            ReplicaOptions {
+                in_place: true,
+                ..second.1.clone()
+            },
+        );
+        let lifts = Wish {
+            options: ReplicaOptions {
+                rate: Some(0),
+                ..ReplicaOptions::default()
+            },
+            stages: true,
+            ..Wish::default()
+        };
+        assert_eq!(
+            lifts.applied_to(Some(in_place), true).unwrap().1,
+            ReplicaOptions {
+                rate: None,
+                ..second.1.clone()
+            }
+        );
+        let reset = Wish {
+            reset: true,
+            ..Wish::default()
+        };
+        assert_eq!(
+            reset.applied_to(Some(second), true),
+            Wish::default().applied_to(None, true)
+        );
     }
 }

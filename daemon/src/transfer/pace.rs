@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// The writer may be ahead by this time, and one write takes at most as long. The timer is too coarse for each small write.
+/// The writer may be ahead by this time, and one write takes at most as long. The timer is too
+/// coarse for each small write.
 const STEP: Duration = Duration::from_millis(50);
 
 /// A writer that takes at most some bytes a second.
@@ -23,13 +24,24 @@ pub(super) struct Paced<W> {
 
 impl<W> Paced<W> {
     pub(super) fn new(to: W, rate: Option<u64>) -> Paced<W> {
-        Paced { to, rate, even: Instant::now(), pause: Box::pin(sleep(Duration::ZERO)) }
+        Paced {
+            to,
+            rate,
+            even: Instant::now(),
+            pause: Box::pin(sleep(Duration::ZERO)),
+        }
     }
 }
 
 impl<W: AsyncWrite + Unpin> AsyncWrite for Paced<W> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Some(rate) = self.rate.map(|rate| rate.max(1) as f64) else { return Pin::new(&mut self.to).poll_write(cx, bytes) };
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let Some(rate) = self.rate.map(|rate| rate.max(1) as f64) else {
+            return Pin::new(&mut self.to).poll_write(cx, bytes);
+        };
         let start = self.even.checked_sub(STEP).unwrap_or(self.even);
         if start > Instant::now() {
             self.pause.as_mut().reset(start);
@@ -61,7 +73,11 @@ mod tests {
         sleep(Duration::from_secs(100)).await;
         let began = Instant::now();
         paced.write_all(&vec![7; 1_000_000]).await.unwrap();
-        assert!((9800..=10_100).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+        assert!(
+            (9800..=10_100).contains(&began.elapsed().as_millis()),
+            "{:?}",
+            began.elapsed()
+        );
         assert_eq!(paced.to.len(), 1_000_000);
     }
 }

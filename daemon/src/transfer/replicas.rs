@@ -10,7 +10,9 @@ use super::{Meter, Opened, now};
 use crate::commands::Commands;
 use crate::settings::Settings;
 use cluster::FsId;
-use cluster::config::{Config, Lacks, Level, Replica, ReplicaOptions, SiteCommand, SnapshotCommand, TimeOfDay};
+use cluster::config::{
+    Config, Lacks, Level, Replica, ReplicaOptions, SiteCommand, SnapshotCommand, TimeOfDay,
+};
 use fs::transfer::Exclusions;
 use node::Node;
 use node::failure::{Context, Failure, Outcome, bail};
@@ -38,14 +40,21 @@ fn due(replica: &Replica, at: Option<&TimeOfDay>) -> Option<u64> {
     Some(match at {
         None => last.saturating_add(every),
         Some(at) if every >= DAY_S => at.next(last.saturating_add(every - DAY_S)),
-        Some(at) => at.next(last).min(last - last.saturating_sub(at.last(last)) % every + every),
+        Some(at) => at
+            .next(last)
+            .min(last - last.saturating_sub(at.last(last)) % every + every),
     })
 }
 
-/// The seconds until the next run. A snapshot from the future means a clock that was wrong, and must not stop the runs.
+/// The seconds until the next run. A snapshot from the future means a clock that was wrong, and
+/// must not stop the runs.
 fn due_in(replica: &Replica, at: Option<&TimeOfDay>, now: u64) -> u64 {
     let left = due(replica, at).map_or(0, |due| due.saturating_sub(now));
-    if left > replica.every.saturating_mul(2) { 0 } else { left }
+    if left > replica.every.saturating_mul(2) {
+        0
+    } else {
+        left
+    }
 }
 
 /// Whether a whole interval has passed since a run was due.
@@ -58,29 +67,36 @@ fn all(config: &Config) -> impl Iterator<Item = (FsId, &str, &String, &Replica, 
     config.filesystems.iter().flat_map(|(id, fs)| {
         let own = config.snapshots_of(*id);
         let options = |target| own.sites.options.get(target).cloned().unwrap_or_default();
-        own.replicas.iter().map(move |(target, replica)| (*id, fs.name.as_str(), target, replica, options(target)))
+        own.replicas
+            .iter()
+            .map(move |(target, replica)| (*id, fs.name.as_str(), target, replica, options(target)))
     })
 }
 
 pub(super) fn status(node: &Node) -> Vec<ReplicaStatus> {
     let config = node.config();
-    let describe = |(id, fs, target, replica, options): (_, &str, &String, &Replica, ReplicaOptions)| {
-        let health = Health::of(config.snapshots_of(id), target, replica, now(node));
-        ReplicaStatus {
-            fs: fs.into(),
-            target: target.clone(),
-            node: node_name(&config, replica.node),
-            every_s: replica.every,
-            as_of: replica.last.map(|last| last.as_of),
-            next_in_s: due_in(replica, options.at.as_ref(), now(node)),
-            last_bytes: replica.last.map(|last| last.bytes),
-            last_s: replica.last.map(|last| last.seconds),
-            failure: replica.failure.stopped_by.clone().or_else(|| health.lacking()),
-            has_gaps: replica.failure.has_gaps,
-            health,
-            options,
-        }
-    };
+    let describe =
+        |(id, fs, target, replica, options): (_, &str, &String, &Replica, ReplicaOptions)| {
+            let health = Health::of(config.snapshots_of(id), target, replica, now(node));
+            ReplicaStatus {
+                fs: fs.into(),
+                target: target.clone(),
+                node: node_name(&config, replica.node),
+                every_s: replica.every,
+                as_of: replica.last.map(|last| last.as_of),
+                next_in_s: due_in(replica, options.at.as_ref(), now(node)),
+                last_bytes: replica.last.map(|last| last.bytes),
+                last_s: replica.last.map(|last| last.seconds),
+                failure: replica
+                    .failure
+                    .stopped_by
+                    .clone()
+                    .or_else(|| health.lacking()),
+                has_gaps: replica.failure.has_gaps,
+                health,
+                options,
+            }
+        };
     all(&config).map(describe).collect()
 }
 
@@ -89,12 +105,22 @@ impl Opened {
     async fn task_lock(&self, target: &str) -> Outcome<Option<sld::TokenSet>> {
         let [a, b, c, ..] = *blake3::hash(target.as_bytes()).as_bytes();
         // The other tasks have small numbers.
-        let task_lock = [(ObjectId::Task(self.id.0, u32::from_le_bytes([a, b, c, 1])), Mode::Exclusive)];
-        let tokens = tokio::time::timeout(LOCK_TIME_MAX, self.fs.disk().acquire(&task_lock)).await.ok().transpose();
+        let task_lock = [(
+            ObjectId::Task(self.id.0, u32::from_le_bytes([a, b, c, 1])),
+            Mode::Exclusive,
+        )];
+        let tokens = tokio::time::timeout(LOCK_TIME_MAX, self.fs.disk().acquire(&task_lock))
+            .await
+            .ok()
+            .transpose();
         tokens.context(|| "cannot start the replication".into())
     }
 
-    pub(super) async fn wait_for_task_lock(&self, target: &str, meter: &Meter) -> Outcome<sld::TokenSet> {
+    pub(super) async fn wait_for_task_lock(
+        &self,
+        target: &str,
+        meter: &Meter,
+    ) -> Outcome<sld::TokenSet> {
         loop {
             if let Some(task_lock) = self.task_lock(target).await? {
                 return Ok(task_lock);
@@ -105,10 +131,26 @@ impl Opened {
 
     /// Stores the counts that a target has reported, if all nodes know counts.
     pub(super) async fn record_flaws(&self, target: &str, flaws: &Flaws) -> Outcome<Lacks> {
-        let Flaws { skipped: files, refused_owners: owners, refused_attributes: attributes, differences, .. } = *flaws;
-        let (lacks, known) = (Lacks { files, owners, attributes, differences }, self.snapshots().sites.lacks.remove(target));
+        let Flaws {
+            skipped: files,
+            refused_owners: owners,
+            refused_attributes: attributes,
+            differences,
+            ..
+        } = *flaws;
+        let (lacks, known) = (
+            Lacks {
+                files,
+                owners,
+                attributes,
+                differences,
+            },
+            self.snapshots().sites.lacks.remove(target),
+        );
         if known.unwrap_or_default() != lacks && self.node.config().level >= Level::HOLDS {
-            self.node.change_sites(self.id, SiteCommand::Lacks(target.into(), lacks)).await?;
+            self.node
+                .change_sites(self.id, SiteCommand::Lacks(target.into(), lacks))
+                .await?;
         }
         Ok(lacks)
     }
@@ -125,29 +167,71 @@ impl Commands {
     ) -> Outcome<Runner<'a>> {
         let (orders, settings) = (fs.replica(target)?, Settings::load(&self.config)?);
         let (route, (replica, options)) = (fs.route(target, &orders), orders);
-        let (link, is_own) = (self.link(&route)?, replica.node == self.node.cluster().local());
+        let (link, is_own) = (
+            self.link(&route)?,
+            replica.node == self.node.cluster().local(),
+        );
         let node = node_name(&self.node.config(), replica.node);
         match route.has_consent(&settings) {
             true if is_own || link.address.is_remote() => {}
-            _ if is_own => bail!("the state directory of {node} has lost the order; repeat 'pulsar replicate add' there"),
-            _ => bail!("{node} runs the replication to {target}; run it there, or repeat 'pulsar replicate add' here"),
+            _ if is_own => bail!(
+                "the state directory of {node} has lost the order; repeat 'pulsar replicate add' \
+                 there"
+            ),
+            _ => bail!(
+                "{node} runs the replication to {target}; run it there, or repeat 'pulsar \
+                 replicate add' here"
+            ),
         }
-        let (dir, ReplicaOptions { exclude, in_place, rate, .. }) = (dir_of(&options), options);
-        let options = RunOptions { dir, exclude: Exclusions::new(&exclude).map_err(Failure::new)?, in_place };
-        Ok(Runner { fs, target, link, rate, replica, trigger, options, meter })
+        let (
+            dir,
+            ReplicaOptions {
+                exclude,
+                in_place,
+                rate,
+                ..
+            },
+        ) = (dir_of(&options), options);
+        let options = RunOptions {
+            dir,
+            exclude: Exclusions::new(&exclude).map_err(Failure::new)?,
+            in_place,
+        };
+        Ok(Runner {
+            fs,
+            target,
+            link,
+            rate,
+            replica,
+            trigger,
+            options,
+            meter,
+        })
     }
 
     /// Records why a run has failed. Returns the failure for a user.
-    async fn record_failure(&self, (id, name): (FsId, &str), target: &str, why: Failure) -> Failure {
+    async fn record_failure(
+        &self,
+        (id, name): (FsId, &str),
+        target: &str,
+        why: Failure,
+    ) -> Failure {
         let (config, local) = (self.node.config(), self.node.cluster().local());
         let text = format!("cannot copy {name} to {target}: {why}");
         if let Some(before) = config.snapshots_of(id).replicas.get(target) {
-            let why = if before.node == local { why.message } else { format!("on {}: {why}", node_name(&config, local)) };
+            let why = if before.node == local {
+                why.message
+            } else {
+                format!("on {}: {why}", node_name(&config, local))
+            };
             if before.failure.stopped_by.is_none() {
                 self.node.events().add(Kind::Task, true, text.clone());
             }
             if before.failure.stopped_by.as_ref() != Some(&why)
-                && let Err(error) = self.node.change_snapshots(id, SnapshotCommand::Ran(target.into(), Err(why))).await
+                && let Err(error) = self
+                    .node
+                    .change_snapshots(id, SnapshotCommand::Ran(target.into(), Err(why)))
+                    .await
             {
                 tracing::warn!("cannot record the failure of a replication: {error}");
             }
@@ -156,25 +240,63 @@ impl Commands {
     }
 
     /// Carries out a run, and records its result. The caller has the target's token.
-    pub(super) async fn replicate(&self, fs: &Opened, target: &str, trigger: Trigger, meter: &Meter) -> Outcome<String> {
-        let (runner, mut views) = (self.runner(fs, target, trigger, meter)?, self.node.cluster().view());
+    pub(super) async fn replicate(
+        &self,
+        fs: &Opened,
+        target: &str,
+        trigger: Trigger,
+        meter: &Meter,
+    ) -> Outcome<String> {
+        let (runner, mut views) = (
+            self.runner(fs, target, trigger, meter)?,
+            self.node.cluster().view(),
+        );
         let before = Health::of(&fs.snapshots(), target, &runner.replica, now(&self.node));
         let result = tokio::select! {
             biased;
             _ = views.wait_for(|view| !view.config.snapshots_of(fs.id).replicas.contains_key(target)) => bail!("somebody has removed the replication meanwhile"),
             result = Box::pin(runner.run()) => result,
         };
-        let (run, Receipt { has_gaps, flaws, warnings }) = match result {
+        let (
+            run,
+            Receipt {
+                has_gaps,
+                flaws,
+                warnings,
+            },
+        ) = match result {
             Ok(ended) => ended,
             Err(why) => return Err(self.record_failure((fs.id, &fs.name), target, why).await),
         };
-        let (lacks, is_whole) = (fs.record_flaws(target, &flaws).await?, !has_gaps && flaws.is_whole());
-        let state = if is_whole { ReplicaState::Whole } else { ReplicaState::Degraded };
-        let after = Health { state, lacks, lacks_uncounted: has_gaps && flaws.is_whole() };
+        let (lacks, is_whole) = (
+            fs.record_flaws(target, &flaws).await?,
+            !has_gaps && flaws.is_whole(),
+        );
+        let state = if is_whole {
+            ReplicaState::Whole
+        } else {
+            ReplicaState::Degraded
+        };
+        let after = Health {
+            state,
+            lacks,
+            lacks_uncounted: has_gaps && flaws.is_whole(),
+        };
         let state = if is_whole { "current" } else { "incomplete" };
-        let text = format!("{} -> {target}: {state}; this run {} in {} s", fs.name, human(run.bytes), run.seconds);
+        let text = format!(
+            "{} -> {target}: {state}; this run {} in {} s",
+            fs.name,
+            human(run.bytes),
+            run.seconds
+        );
         let has_warned = !warnings.is_empty();
-        let text = Vec::from_iter([text].into_iter().chain(after.lacking()).chain(has_warned.then_some(warnings))).join("; ");
+        let text = Vec::from_iter(
+            [text]
+                .into_iter()
+                .chain(after.lacking())
+                .chain(has_warned.then_some(warnings)),
+        )
+        .join("; ");
         if before.state != after.state {
             self.node.events().add(Kind::Task, !is_whole, text.clone());
         } else if has_warned {
@@ -183,17 +305,32 @@ impl Commands {
         Ok(text)
     }
 
-    pub(super) async fn replicate_now(&self, fs: &Opened, target: &str, trigger: Trigger, meter: &Meter) -> Outcome<String> {
+    pub(super) async fn replicate_now(
+        &self,
+        fs: &Opened,
+        target: &str,
+        trigger: Trigger,
+        meter: &Meter,
+    ) -> Outcome<String> {
         self.runner(fs, target, trigger, meter)?;
         let _lock = fs.wait_for_task_lock(target, meter).await?;
         self.replicate(fs, target, trigger, meter).await
     }
 
     /// Compares a copy with its snapshot, and records what differs.
-    pub(super) async fn verify_now(&self, fs: &Opened, target: &str, meter: &Meter) -> Outcome<Flaws> {
-        let (runner, _lock) = (self.runner(fs, target, Trigger::Command, meter)?, fs.wait_for_task_lock(target, meter).await?);
-        let flaws =
-            runner.verify().await.map_err(|why| Failure::new(format!("cannot compare {target} with {}: {why}", fs.name)))?;
+    pub(super) async fn verify_now(
+        &self,
+        fs: &Opened,
+        target: &str,
+        meter: &Meter,
+    ) -> Outcome<Flaws> {
+        let (runner, _lock) = (
+            self.runner(fs, target, Trigger::Command, meter)?,
+            fs.wait_for_task_lock(target, meter).await?,
+        );
+        let flaws = runner.verify().await.map_err(|why| {
+            Failure::new(format!("cannot compare {target} with {}: {why}", fs.name))
+        })?;
         fs.record_flaws(target, &flaws).await.map(|_| flaws)
     }
 
@@ -202,23 +339,43 @@ impl Commands {
             Ok(fs) => (fs, Meter::default()),
             Err(why) => return Err(self.record_failure((id, name), target, why).await),
         };
-        let _lock = fs.task_lock(target).await?.ok_or_else(|| Failure::new("another run has not ended"))?;
+        let _lock = fs
+            .task_lock(target)
+            .await?
+            .ok_or_else(|| Failure::new("another run has not ended"))?;
         let ((replica, ReplicaOptions { at, .. }), now) = (fs.replica(target)?, now(&self.node));
-        let why = match self.runner(&fs, target, Trigger::Timetable, &meter).map(drop) {
+        let why = match self
+            .runner(&fs, target, Trigger::Timetable, &meter)
+            .map(drop)
+        {
             _ if due_in(&replica, at.as_ref(), now) > 0 => return Ok(()),
-            Ok(()) => return self.replicate(&fs, target, Trigger::Timetable, &meter).await.map(drop),
+            Ok(()) => {
+                return self
+                    .replicate(&fs, target, Trigger::Timetable, &meter)
+                    .await
+                    .map(drop);
+            }
             Err(why) if replica.node == self.node.cluster().local() => why,
-            // A node that may take over has had an interval for its own run, and its failure says more.
-            Err(why) if !is_overdue(&replica, at.as_ref(), now) || replica.failure.stopped_by.is_some() => return Err(why),
+            // A node that may take over has had an interval for its own run, and its failure says
+            // more.
+            Err(why)
+                if !is_overdue(&replica, at.as_ref(), now)
+                    || replica.failure.stopped_by.is_some() =>
+            {
+                return Err(why);
+            }
             Err(_) => {
                 let node = node_name(&self.node.config(), replica.node);
-                Failure::new(format!("{node} is down, and no other node has ended a run in time"))
+                Failure::new(format!(
+                    "{node} is down, and no other node has ended a run in time"
+                ))
             }
         };
         Err(self.record_failure((id, name), target, why).await)
     }
 
-    /// Starts the runs that are due. A replication belongs to its node, and to all others while that one is down.
+    /// Starts the runs that are due. A replication belongs to its node, and to all others while
+    /// that one is down.
     pub(crate) async fn follow_replicas(self: Arc<Self>) {
         self.answer_for_targets();
         let (mut runs, mut busy) = (JoinSet::new(), BTreeSet::new());
@@ -228,12 +385,21 @@ impl Commands {
                 busy.remove(&ended);
             }
             let (cluster, config) = (self.node.cluster(), self.node.config());
-            for (id, fs, target, replica, options) in all(&config).filter(|_| cluster.lease_valid()) {
-                let is_own = replica.node == cluster.local() || !config.up().contains(&replica.node);
+            for (id, fs, target, replica, options) in all(&config).filter(|_| cluster.lease_valid())
+            {
+                let is_own =
+                    replica.node == cluster.local() || !config.up().contains(&replica.node);
                 // New orders end the pause after a failure.
                 let key = (id, target.clone(), replica.added);
-                if is_own && due_in(replica, options.at.as_ref(), now(&self.node)) == 0 && busy.insert(key.clone()) {
-                    let (this, fs, pause) = (self.clone(), fs.to_owned(), RETRY_MAX.min(Duration::from_secs(replica.every)));
+                if is_own
+                    && due_in(replica, options.at.as_ref(), now(&self.node)) == 0
+                    && busy.insert(key.clone())
+                {
+                    let (this, fs, pause) = (
+                        self.clone(),
+                        fs.to_owned(),
+                        RETRY_MAX.min(Duration::from_secs(replica.every)),
+                    );
                     runs.spawn(async move {
                         if let Err(error) = Box::pin(this.replicate_if_due(id, &fs, &key.1)).await {
                             tracing::debug!("no run of a replication: {error}");
@@ -254,16 +420,50 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_stops_no_replication() {
-        let replica = Replica { every: 60, last: Some(Run { as_of: 1000, ..Run::default() }), ..Replica::default() };
-        assert_eq!([100, 999, 1050, 1060, 5000].map(|now| due_in(&replica, None, now)), [0, 61, 10, 0, 0]);
-        assert_eq!([100, 1120, 1121].map(|now| is_overdue(&replica, None, now)), [false, false, true]);
+        let replica = Replica {
+            every: 60,
+            last: Some(Run {
+                as_of: 1000,
+                ..Run::default()
+            }),
+            ..Replica::default()
+        };
+        assert_eq!(
+            [100, 999, 1050, 1060, 5000].map(|now| due_in(&replica, None, now)),
+            [0, 61, 10, 0, 0]
+        );
+        assert_eq!(
+            [100, 1120, 1121].map(|now| is_overdue(&replica, None, now)),
+            [false, false, true]
+        );
     }
 
     #[test]
     fn runs_keep_their_time_of_day() {
-        let after = |every, as_of| Replica { every, last: Some(Run { as_of, ..Run::default() }), ..Replica::default() };
-        let at = TimeOfDay { minute: 120, ..TimeOfDay::default() };
-        let hours = |every: u64, last: u64| due(&after(every * 3600, last * 3600 + 5), Some(&at)).map(|due| due / 3600);
-        assert_eq!([hours(24, 25), hours(24, 26), hours(24, 40), hours(6, 27), hours(48, 26)], [26, 50, 50, 32, 74].map(Some));
+        let after = |every, as_of| Replica {
+            every,
+            last: Some(Run {
+                as_of,
+                ..Run::default()
+            }),
+            ..Replica::default()
+        };
+        let at = TimeOfDay {
+            minute: 120,
+            ..TimeOfDay::default()
+        };
+        let hours = |every: u64, last: u64| {
+            due(&after(every * 3600, last * 3600 + 5), Some(&at)).map(|due| due / 3600)
+        };
+        assert_eq!(
+            [
+                hours(24, 25),
+                hours(24, 26),
+                hours(24, 40),
+                hours(6, 27),
+                hours(48, 26)
+            ],
+            [26, 50, 50, 32, 74].map(Some)
+        );
     }
 }

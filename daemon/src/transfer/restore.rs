@@ -1,4 +1,5 @@
-//! Restores a part of a snapshot: it saves the present, checks the space, and lets `fs::restore` do the work.
+//! Restores a part of a snapshot: it saves the present, checks the space, and lets `fs::restore` do
+//! the work.
 //!
 //! Invariants:
 //! - A restore that is refused leaves nothing behind, not even its snapshot of the present.
@@ -34,39 +35,85 @@ pub struct RestoreOrder {
 }
 
 impl Opened {
-    pub(super) async fn restore(&self, order: RestoreOrder, meter: &Arc<Meter>) -> Outcome<RestoreReport> {
+    pub(super) async fn restore(
+        &self,
+        order: RestoreOrder,
+        meter: &Arc<Meter>,
+    ) -> Outcome<RestoreReport> {
         let (this, meter, client) = (self.clone(), meter.clone(), Arc::new(()));
         let waits = Arc::downgrade(&client);
-        let report = in_full(async move { this.restore_while(&order, &|| waits.strong_count() > 0, &meter).await }).await;
+        let report = in_full(async move {
+            this.restore_while(&order, &|| waits.strong_count() > 0, &meter)
+                .await
+        })
+        .await;
         drop(client);
         report
     }
 
     /// Plans a restore. Fails if the space does not suffice.
-    async fn plan_restore(&self, order: &RestoreOrder, snapshots: (&Snapshot, &Snapshot), meter: &Meter) -> Outcome<Plan> {
+    async fn plan_restore(
+        &self,
+        order: &RestoreOrder,
+        snapshots: (&Snapshot, &Snapshot),
+        meter: &Meter,
+    ) -> Outcome<Plan> {
         let points_back = self.node.config().level >= Level::HOLDS;
-        let dead = if points_back { self.node.dead_directories(self.id).await } else { Default::default() };
-        let means = Means { points_back, keeps_present: order.saves, dead };
-        let plan =
-            self.fs.plan_restore(snapshots, &order.scope, means, &mut |text, done, total| meter.set(text, done, total)).await;
+        let dead = if points_back {
+            self.node.dead_directories(self.id).await
+        } else {
+            Default::default()
+        };
+        let means = Means {
+            points_back,
+            keeps_present: order.saves,
+            dead,
+        };
+        let plan = self
+            .fs
+            .plan_restore(snapshots, &order.scope, means, &mut |text, done, total| {
+                meter.set(text, done, total)
+            })
+            .await;
         let plan = plan.map_err(|error| match error {
-            FsError::NotFound | FsError::NotDirectory => {
-                Failure::new(format!("{} is no directory any more; run the restore again", show_path(&order.scope.dir.0)))
-            }
+            FsError::NotFound | FsError::NotDirectory => Failure::new(format!(
+                "{} is no directory any more; run the restore again",
+                show_path(&order.scope.dir.0)
+            )),
             error => self.explain("compare", error),
         })?;
         let unknown = || "the free space is unknown".into();
         let usage = self.fs.disk().usage().await.context(unknown)?;
-        // A full file system needs a restore most. Half of the last blocks must remain for removals.
+        // A full file system needs a restore most. Half of the last blocks must remain for
+        // removals.
         let spare = usage.for_removals.min(usage.free) / 2;
-        if !self.fs.disk().has_space(plan.counts.blocks.saturating_sub(spare)).await.context(unknown)? {
+        if !self
+            .fs
+            .disk()
+            .has_space(plan.counts.blocks.saturating_sub(spare))
+            .await
+            .context(unknown)?
+        {
             let free = usage.available() + spare;
-            let (needed, free, name) = (human(plan.counts.blocks * BLOCK), human(free * BLOCK), &self.name);
-            let save = if order.saves { "Add --no-save, which gives up the present. Or restore" } else { "Restore" };
-            let upgrade = if points_back { "" } else { ". It needs far less once all nodes have this version" };
+            let (needed, free, name) = (
+                human(plan.counts.blocks * BLOCK),
+                human(free * BLOCK),
+                &self.name,
+            );
+            let save = if order.saves {
+                "Add --no-save, which gives up the present. Or restore"
+            } else {
+                "Restore"
+            };
+            let upgrade = if points_back {
+                ""
+            } else {
+                ". It needs far less once all nodes have this version"
+            };
             bail!(
-                "the restore needs about {needed}, and {name} has {free} free; nothing was changed. \
-                 {save} a smaller path, remove files, or delete snapshots other than {}{upgrade}",
+                "the restore needs about {needed}, and {name} has {free} free; nothing was \
+                 changed. {save} a smaller path, remove files, or delete snapshots other than \
+                 {}{upgrade}",
                 order.snapshot
             );
         }
@@ -83,24 +130,67 @@ impl Opened {
         let _hold = self.hold(&snapshot, Work::Restore).await;
         meter.set("taking a snapshot", 0, 0);
         let saves = order.saves && !order.only_plans;
-        let present = if saves { Side(self.clone(), self.save_present().await?) } else { self.side(None).await? };
-        let plan = self.plan_restore(order, (&snapshot, &present.1), meter).await;
-        let plan = plan.and_then(|plan| if goes_on() { Ok(plan) } else { Err(Failure::new("the client has gone")) });
+        let present = if saves {
+            Side(self.clone(), self.save_present().await?)
+        } else {
+            self.side(None).await?
+        };
+        let plan = self
+            .plan_restore(order, (&snapshot, &present.1), meter)
+            .await;
+        let plan = plan.and_then(|plan| {
+            if goes_on() {
+                Ok(plan)
+            } else {
+                Err(Failure::new("the client has gone"))
+            }
+        });
         if plan.is_err() || !saves {
             self.delete([&present.1].into_iter()).await?;
         }
         let (plan, saved) = (plan?, saves.then(|| present.1.title.name.clone()));
-        let fs::restore::Counts { added, modified, removed, blocks } = plan.counts;
-        let report = RestoreReport { saved, added, modified, removed, needed_bytes: blocks * BLOCK, ..RestoreReport::default() };
+        let fs::restore::Counts {
+            added,
+            modified,
+            removed,
+            blocks,
+        } = plan.counts;
+        let report = RestoreReport {
+            saved,
+            added,
+            modified,
+            removed,
+            needed_bytes: blocks * BLOCK,
+            ..RestoreReport::default()
+        };
         if order.only_plans {
             return Ok(report);
         }
-        let _saved_hold = if saves { Some(self.hold(&present.1, Work::Restore).await) } else { None };
-        let restored = self.fs.restore(&plan, goes_on, &mut |text, done, total| meter.set(text, done, total)).await;
+        let _saved_hold = if saves {
+            Some(self.hold(&present.1, Work::Restore).await)
+        } else {
+            None
+        };
+        let restored = self
+            .fs
+            .restore(&plan, goes_on, &mut |text, done, total| {
+                meter.set(text, done, total)
+            })
+            .await;
         let restored = restored.map_err(|error| {
-            let why = if error == FsError::Stale { "somebody has deleted its snapshot".into() } else { error.to_string() };
-            let kept = report.saved.as_ref().map(|saved| format!("; {saved} keeps the state before it")).unwrap_or_default();
-            Failure::new(format!("the restore has stopped halfway: {why}. Run it again{kept}"))
+            let why = if error == FsError::Stale {
+                "somebody has deleted its snapshot".into()
+            } else {
+                error.to_string()
+            };
+            let kept = report
+                .saved
+                .as_ref()
+                .map(|saved| format!("; {saved} keeps the state before it"))
+                .unwrap_or_default();
+            Failure::new(format!(
+                "the restore has stopped halfway: {why}. Run it again{kept}"
+            ))
         })?;
         let notices = self.node.notices();
         for (done, ino) in (0..).zip(&restored.reowned) {
@@ -108,16 +198,26 @@ impl Opened {
             notices.heed(ino.object()).await;
             notices.tell(ino.object()).await;
         }
-        let failures = restored.failures.iter().map(|(path, why)| FlawedFile { path: show_path(&path.0), reason: reason(why) });
+        let failures = restored.failures.iter().map(|(path, why)| FlawedFile {
+            path: show_path(&path.0),
+            reason: reason(why),
+        });
         let above_limits = self.node.accounts_above_limits(&self.fs).await;
-        Ok(RestoreReport { failed: restored.failed, failures: failures.collect(), above_limits, ..report })
+        Ok(RestoreReport {
+            failed: restored.failed,
+            failures: failures.collect(),
+            above_limits,
+            ..report
+        })
     }
 }
 
 fn reason(error: &FsError) -> String {
     match error {
         FsError::Exists | FsError::NotEmpty | FsError::NotFound | FsError::Stale => {
-            format!("{error}; a program has changed it during the restore, or a file in it has failed")
+            format!(
+                "{error}; a program has changed it during the restore, or a file in it has failed"
+            )
         }
         error => error.to_string(),
     }

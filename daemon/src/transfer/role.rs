@@ -1,10 +1,13 @@
 //! Admits the receiver of a replica, and changes the role of a file system.
 //!
 //! Invariants:
-//! - A promoted file system takes only a stream that builds on its own later data. `--force` does not change that.
-//! - A restricted login changes no role, except that its first stream makes an empty file system a replica.
+//! - A promoted file system takes only a stream that builds on its own later data. `--force` does
+//!   not change that.
+//! - A restricted login changes no role, except that its first stream makes an empty file system a
+//!   replica.
 //!
-//! Excludes: the check of each commit (`fs`), and the return to the last whole state (`pulsar replicate promote`).
+//! Excludes: the check of each commit (`fs`), and the return to the last whole state
+//! (`pulsar replicate promote`).
 
 use super::{Opened, now, socket};
 use cluster::config::{Level, Role, RoleChanges, SiteCommand, Snapshots};
@@ -23,9 +26,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 pub enum RoleOrder {
     /// Describe it for another site.
     Describe,
-    /// Let the maker of the socket that comes with this request write into the root. The daemon closes its end when that is over.
+    /// Let the maker of the socket that comes with this request write into the root. The daemon
+    /// closes its end when that is over.
     Admit(Applicant),
-    /// Refuse the source of a replica, and admit the maker of the socket instead. A copy without a role becomes a replica first.
+    /// Refuse the source of a replica, and admit the maker of the socket instead. A copy without a
+    /// role becomes a replica first.
     BeginPromotion,
     /// Make a replica writable as it is. The answer is empty if it is none.
     Promote,
@@ -36,7 +41,8 @@ pub enum RoleOrder {
 pub struct Applicant {
     /// The identity of the snapshot on which its stream builds.
     pub base: Option<[u8; 16]>,
-    /// The identity of the stream's snapshot, if a replication begins with it in an empty file system.
+    /// The identity of the stream's snapshot, if a replication begins with it in an empty file
+    /// system.
     pub first: Option<[u8; 16]>,
     /// Whether it may undo foreign changes.
     pub force: bool,
@@ -61,12 +67,22 @@ fn judge(all: &Snapshots, applicant: &Applicant) -> Result<Terms, &'static str> 
         Some(Role::Replica) => Ok(Terms::AsItIs),
         Some(Role::Promoting) => Err(PROMOTED),
         Some(Role::Promoted) => {
-            let base = all.ways_back().find(|own| Some(own.title.uuid) == applicant.base && !applicant.is_restricted);
-            base.map(|base| Terms::WayBack(base.title.name.clone())).ok_or(PROMOTED)
+            let base = all
+                .ways_back()
+                .find(|own| Some(own.title.uuid) == applicant.base && !applicant.is_restricted);
+            base.map(|base| Terms::WayBack(base.title.name.clone()))
+                .ok_or(PROMOTED)
         }
-        None if applicant.is_restricted && is_source => Err("it is a source itself; run 'pulsar replicate demote' there first"),
+        None if applicant.is_restricted && is_source => {
+            Err("it is a source itself; run 'pulsar replicate demote' there first")
+        }
         // A replication into its own source must not make that read-only.
-        None if applicant.first.is_some_and(|first| all.shown().all(|own| own.title.uuid != first)) => Ok(Terms::NewReplica),
+        None if applicant
+            .first
+            .is_some_and(|first| all.shown().all(|own| own.title.uuid != first)) =>
+        {
+            Ok(Terms::NewReplica)
+        }
         None => Ok(Terms::AsItIs),
     }
 }
@@ -88,34 +104,63 @@ pub(super) fn roles(node: &Node) -> Vec<RoleStatus> {
 
 impl Opened {
     pub(super) fn uuid(&self) -> [u8; 16] {
-        self.node.config().filesystems.get(&self.id).map(|info| info.uuid).unwrap_or_default()
+        self.node
+            .config()
+            .filesystems
+            .get(&self.id)
+            .map(|info| info.uuid)
+            .unwrap_or_default()
     }
 
     /// Makes the file system a replica, unless its role has changed since.
     pub(super) async fn demote(&self, seen: RoleChanges) -> Outcome<()> {
         if services::is_reserved(&self.name) {
-            bail!("{} holds the state of the services, so it cannot be a replica", self.name);
+            bail!(
+                "{} holds the state of the services, so it cannot be a replica",
+                self.name
+            );
         }
         self.node.require(Level::HOLDS).await?;
-        self.node.change_sites(self.id, SiteCommand::Demote(seen)).await
+        self.node
+            .change_sites(self.id, SiteCommand::Demote(seen))
+            .await
     }
 
-    pub(super) async fn follow_role_order(&self, order: &RoleOrder, fd: Option<OwnedFd>) -> Outcome<Answer> {
+    pub(super) async fn follow_role_order(
+        &self,
+        order: &RoleOrder,
+        fd: Option<OwnedFd>,
+    ) -> Outcome<Answer> {
         let (all, name) = (self.snapshots(), &self.name);
         let is_admitted = match order {
-            RoleOrder::Describe => return Ok(Answer::Transfer(TransferReport::Site(SiteReport::of(&self.uuid(), &all)))),
+            RoleOrder::Describe => {
+                return Ok(Answer::Transfer(TransferReport::Site(SiteReport::of(
+                    &self.uuid(),
+                    &all,
+                ))));
+            }
             RoleOrder::Promote => {
                 let text = format!("{name} is writable now, and refuses its old source");
-                return Ok(Answer::done(if self.node.promote(self.id).await? { text } else { String::new() }));
+                return Ok(Answer::done(if self.node.promote(self.id).await? {
+                    text
+                } else {
+                    String::new()
+                }));
             }
             RoleOrder::Admit(applicant) => {
                 match judge(&all, applicant).map_err(Failure::new)? {
                     Terms::AsItIs if all.sites.role.is_none() => return Ok(Answer::done("")),
                     Terms::AsItIs => {}
-                    Terms::NewReplica if self.node.require(Level::HOLDS).await.is_err() => return Ok(Answer::done("")),
-                    Terms::WayBack(base) if !applicant.force && self.differs(&(Some(base.clone()), None)).await? => {
+                    Terms::NewReplica if self.node.require(Level::HOLDS).await.is_err() => {
+                        return Ok(Answer::done(""));
+                    }
+                    Terms::WayBack(base)
+                        if !applicant.force
+                            && self.differs(&(Some(base.clone()), None)).await? =>
+                    {
                         bail!(
-                            "it has changes since {base}; replicate them the other way, or run 'pulsar replicate demote {name}' there"
+                            "it has changes since {base}; replicate them the other way, or run \
+                             'pulsar replicate demote {name}' there"
                         );
                     }
                     Terms::NewReplica | Terms::WayBack(_) => self.demote(all.sites.changes).await?,
@@ -132,7 +177,8 @@ impl Opened {
                 Role::Promoting
             }
         };
-        self.admit(socket(fd)?, is_admitted).map(|()| Answer::done("admitted"))
+        self.admit(socket(fd)?, is_admitted)
+            .map(|()| Answer::done("admitted"))
     }
 
     /// Lets the maker of a socket write while the file system keeps a role.
@@ -141,15 +187,27 @@ impl Opened {
         if sites.role != Some(role) {
             bail!("{PROMOTED}");
         }
-        let peer = socket.peer_cred().context(|| "cannot identify the receiver".into())?;
-        let process = peer.pid().and_then(|process| u32::try_from(process).ok()).filter(|process| *process != 0);
-        let process =
-            process.ok_or_else(|| Failure::new("the receiver of a replica must run in the daemon's process namespace"))?;
-        let (admission, id, mut views) = (self.fs.receivers().admit(process, sites.changes), self.id, self.node.cluster().view());
+        let peer = socket
+            .peer_cred()
+            .context(|| "cannot identify the receiver".into())?;
+        let process = peer
+            .pid()
+            .and_then(|process| u32::try_from(process).ok())
+            .filter(|process| *process != 0);
+        let process = process.ok_or_else(|| {
+            Failure::new("the receiver of a replica must run in the daemon's process namespace")
+        })?;
+        let (admission, id, mut views) = (
+            self.fs.receivers().admit(process, sites.changes),
+            self.id,
+            self.node.cluster().view(),
+        );
         self.node.spawn(async move {
             let (mut input, mut output) = socket.split();
             let ousted = async {
-                let _ = views.wait_for(|view| view.config.snapshots_of(id).sites.changes != sites.changes).await;
+                let _ = views
+                    .wait_for(|view| view.config.snapshots_of(id).sites.changes != sites.changes)
+                    .await;
                 let _ = output.write_all(PROMOTED.as_bytes()).await;
                 let _ = output.shutdown().await;
                 std::future::pending::<()>().await;
@@ -173,7 +231,15 @@ mod tests {
     fn with(role: Option<Role>, origins: &[Origin]) -> Snapshots {
         let mut all = Snapshots::default();
         for (number, origin) in (1..).zip(origins) {
-            all.add(0, Title { name: number.to_string(), uuid: [number; 16], taken: 0, origin: origin.clone() });
+            all.add(
+                0,
+                Title {
+                    name: number.to_string(),
+                    uuid: [number; 16],
+                    taken: 0,
+                    origin: origin.clone(),
+                },
+            );
         }
         (all.sites.role, all.sites.since) = (role, SnapshotPoint(1));
         all
@@ -181,9 +247,20 @@ mod tests {
 
     #[test]
     fn no_force_undoes_a_promotion() {
-        let origins = [Origin::Received { dir: "/".into(), is_replica: true }, Origin::Replication("a1".into())];
+        let origins = [
+            Origin::Received {
+                dir: "/".into(),
+                is_replica: true,
+            },
+            Origin::Replication("a1".into()),
+        ];
         let mut all = with(Some(Role::Promoted), &origins);
-        let from = |base, is_restricted| Applicant { base: Some([base; 16]), first: None, force: true, is_restricted };
+        let from = |base, is_restricted| Applicant {
+            base: Some([base; 16]),
+            first: None,
+            force: true,
+            is_restricted,
+        };
         assert_eq!(judge(&all, &from(1, false)), Err(PROMOTED));
         assert_eq!(judge(&all, &from(2, false)), Ok(Terms::WayBack("2".into())));
         assert_eq!(judge(&all, &from(2, true)), Err(PROMOTED));
@@ -194,13 +271,28 @@ mod tests {
     #[test]
     fn only_new_copies_become_replicas() {
         let mut all = with(None, &[Origin::Replication("b2".into())]);
-        let first = |sent| Applicant { first: Some([sent; 16]), ..Applicant::default() };
-        let next = Applicant { base: Some([1; 16]), ..Applicant::default() };
+        let first = |sent| Applicant {
+            first: Some([sent; 16]),
+            ..Applicant::default()
+        };
+        let next = Applicant {
+            base: Some([1; 16]),
+            ..Applicant::default()
+        };
         assert_eq!(
             [&first(9), &first(1), &next].map(|one| judge(&all, one)),
             [Terms::NewReplica, Terms::AsItIs, Terms::AsItIs].map(Ok)
         );
         all.replicas.insert("b2".into(), Replica::default());
-        assert!(judge(&all, &Applicant { is_restricted: true, ..next }).is_err());
+        assert!(
+            judge(
+                &all,
+                &Applicant {
+                    is_restricted: true,
+                    ..next
+                }
+            )
+            .is_err()
+        );
     }
 }

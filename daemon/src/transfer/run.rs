@@ -1,6 +1,7 @@
 //! One run of a replication: it asks the target what it has, and sends what it lacks.
 //!
-//! Invariant: the source keeps the snapshots that the target has, or has in part. Only the target's answer tells which these are.
+//! Invariant: the source keeps the snapshots that the target has, or has in part. Only the target's
+//! answer tells which these are.
 
 use super::link::{Link, converse, read_report};
 use super::pace::Paced;
@@ -19,16 +20,19 @@ use tokio::time::Instant;
 const STALL_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 /// How long a receiver may take after the end of a stream. Its last step comes then.
 const END_TIME_MAX: Duration = Duration::from_secs(2 * 3600);
-/// The most streams of changes in one run. Each further one brings what the target has found missing in the one before.
+/// The most streams of changes in one run. Each further one brings what the target has found
+/// missing in the one before.
 const ROUNDS_MAX: usize = 4;
 
-/// The timetable pauses below this number of free blocks, unless that exceeds this part of the file system.
+/// The timetable pauses below this number of free blocks, unless that exceeds this part of the file
+/// system.
 const FREE_MIN: (u64, u64) = (1 << 16, 200);
 
 /// The remedy for a copy on which no stream of changes fits.
 const MENDS: &str = "'pulsar replicate verify --repair' compares it, and sends what differs";
 /// The refusal for a target that reads only version 1.
-pub(super) const NEEDS_STAGING: &str = "exclusions and comparisons need version 2 of the stream; upgrade pulsar on the target";
+pub(super) const NEEDS_STAGING: &str =
+    "exclusions and comparisons need version 2 of the stream; upgrade pulsar on the target";
 
 /// Why a run begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +40,8 @@ pub(super) enum Trigger {
     Timetable,
     Command,
     Force,
-    /// It first compares the whole copy, by checksums. So it also adopts a directory that others have filled.
+    /// It first compares the whole copy, by checksums. So it also adopts a directory that others
+    /// have filled.
     Repair,
 }
 
@@ -62,30 +67,55 @@ enum Plan {
 fn plan(own: &Snapshots, target: &TargetReport, has_run: bool, force: bool) -> Outcome<Plan> {
     let is = |snapshot: &Snapshot, id: &SnapshotId| hex(&snapshot.title.uuid) == id.uuid;
     let gone = |id: &SnapshotId| {
-        let why =
-            if own.named(&id.name).is_some() { "differs at the source, as after an accepted loss" } else { "the source lacks" };
-        Failure::new(format!("the target builds on the snapshot {}, which {why}; {MENDS}", id.name))
+        let why = if own.named(&id.name).is_some() {
+            "differs at the source, as after an accepted loss"
+        } else {
+            "the source lacks"
+        };
+        Failure::new(format!(
+            "the target builds on the snapshot {}, which {why}; {MENDS}",
+            id.name
+        ))
     };
-    let find = |id: &SnapshotId| own.shown().find(|snapshot| is(snapshot, id)).cloned().ok_or_else(|| gone(id));
+    let find = |id: &SnapshotId| {
+        own.shown()
+            .find(|snapshot| is(snapshot, id))
+            .cloned()
+            .ok_or_else(|| gone(id))
+    };
     if let Some(partial) = &target.partial {
-        // With `force`, a target on Pulsar returns to the stream's base. So it gets rid of a stream that can never end.
-        let can_return = partial.from.as_ref().is_some_and(|from| target.snapshots.iter().any(|own| own.uuid == from.uuid));
+        // With `force`, a target on Pulsar returns to the stream's base. So it gets rid of a stream
+        // that can never end.
+        let can_return = partial
+            .from
+            .as_ref()
+            .is_some_and(|from| target.snapshots.iter().any(|own| own.uuid == from.uuid));
         if !(force && can_return) {
-            return Ok(Plan::Resume(partial.from.as_ref().map(find).transpose()?, find(&partial.to)?, partial.position));
+            return Ok(Plan::Resume(
+                partial.from.as_ref().map(find).transpose()?,
+                find(&partial.to)?,
+                partial.position,
+            ));
         }
     }
     if let Some(compared) = &target.compared {
         return find(compared).map(|compared| Plan::Advance(Some(compared)));
     }
-    // A snapshot that has come from the target is common too. That is so after a fail-over, and after the way back.
+    // A snapshot that has come from the target is common too. That is so after a fail-over, and
+    // after the way back.
     let is_common = |snapshot: &&Snapshot| {
         let has_come = matches!(snapshot.title.origin, Origin::Received { .. });
-        target.current.iter().chain(target.snapshots.iter().filter(|_| has_come)).any(|id| is(snapshot, id))
+        target
+            .current
+            .iter()
+            .chain(target.snapshots.iter().filter(|_| has_come))
+            .any(|id| is(snapshot, id))
     };
     match (own.shown().rev().find(is_common), &target.current) {
         (None, Some(current)) => Err(gone(current)),
         (None, None) if has_run && !force => Err(Failure::new(
-            "the target has lost its state; check that its disk is mounted, or fill it with 'pulsar replicate verify FS TARGET --repair'",
+            "the target has lost its state; check that its disk is mounted, or fill it with \
+             'pulsar replicate verify FS TARGET --repair'",
         )),
         (common, _) => Ok(Plan::Advance(common.cloned())),
     }
@@ -95,9 +125,13 @@ pub(super) fn reads_steps(target: &TargetReport) -> bool {
     target.versions.contains(&2)
 }
 
-/// Whether a run gives up a partial stream. A first stream can hold the work of weeks, so it stays unless it cannot end.
+/// Whether a run gives up a partial stream. A first stream can hold the work of weeks, so it stays
+/// unless it cannot end.
 fn gives_up(own: &Snapshots, partial: &PartialStream, trigger: Trigger) -> bool {
-    let has = |id: &SnapshotId| own.shown().any(|snapshot| hex(&snapshot.title.uuid) == id.uuid);
+    let has = |id: &SnapshotId| {
+        own.shown()
+            .any(|snapshot| hex(&snapshot.title.uuid) == id.uuid)
+    };
     let is_cheap = partial.from.is_some() || partial.is_full;
     match trigger {
         _ if !partial.from.iter().chain([&partial.to]).all(has) => true,
@@ -135,23 +169,37 @@ pub(super) struct Runner<'a> {
 impl Runner<'_> {
     /// Keeps only those snapshots of a report on which this replication can build.
     async fn accept(&self, mut report: TargetReport) -> Outcome<TargetReport> {
-        Box::pin(self.fs.forget_misfits(&mut report, &self.options.dir)).await.map(|_| report)
+        Box::pin(self.fs.forget_misfits(&mut report, &self.options.dir))
+            .await
+            .map(|_| report)
     }
 
     async fn begin(&self) -> Outcome<RunProgress> {
         self.meter.set("asking the target", 0, 0);
         let report = self.accept(self.link.state().await?).await?;
         self.fs.judge(&report, |pair| pair.check_role())?;
-        Ok(RunProgress { run: Run::default(), report, warnings: Vec::new() })
+        Ok(RunProgress {
+            run: Run::default(),
+            report,
+            warnings: Vec::new(),
+        })
     }
 
     fn plan(&self, report: &TargetReport) -> Outcome<Plan> {
-        plan(&self.fs.snapshots(), report, self.replica.last.is_some(), self.trigger == Trigger::Force)
+        plan(
+            &self.fs.snapshots(),
+            report,
+            self.replica.last.is_some(),
+            self.trigger == Trigger::Force,
+        )
     }
 
     async fn wants(&self, report: &TargetReport) -> Outcome<Wants> {
         if report.pending + report.flaws.skipped == 0 {
-            return Ok(Wants { source: self.fs.uuid(), lacks: Lacks::new() });
+            return Ok(Wants {
+                source: self.fs.uuid(),
+                lacks: Lacks::new(),
+            });
         }
         self.link.lacks().await
     }
@@ -161,40 +209,92 @@ impl Runner<'_> {
             self.require_space().await?;
         }
         self.meter.set("taking a snapshot", 0, 0);
-        self.fs.take_dated("replica", Origin::Replication(self.target.into())).await
+        self.fs
+            .take_dated("replica", Origin::Replication(self.target.into()))
+            .await
     }
 
     /// Deletes this replication's snapshots, except the needed one and a number of the newest.
     async fn release(&self, needed: Option<&Snapshot>, spared: usize) -> Outcome<()> {
         let (all, origin) = (self.fs.snapshots(), Origin::Replication(self.target.into()));
-        let own =
-            Vec::from_iter(all.shown().rev().filter(|snapshot| snapshot.title.origin == origin && Some(*snapshot) != needed));
+        let own = Vec::from_iter(
+            all.shown()
+                .rev()
+                .filter(|snapshot| snapshot.title.origin == origin && Some(*snapshot) != needed),
+        );
         self.fs.delete(own.into_iter().skip(spared)).await
     }
 
     /// A stream in the newest version that the target reads. It mends these lacks.
-    fn stream(&self, report: &TargetReport, from: Option<Snapshot>, to: Snapshot, lacks: Lacks) -> Stream {
-        let purpose = if self.options.in_place { Purpose::InPlace } else { Purpose::Stage };
-        let header = Header { purpose, exclude: [report.exclude.clone(), self.options.exclude.clone()], ..Header::default() };
-        let steps = reads_steps(report).then_some(Request { header, lacks, skipped: 0 });
-        Stream { from, to, scope: Scope { dir: self.options.dir.clone(), only: None }, position: 0, steps }
+    fn stream(
+        &self,
+        report: &TargetReport,
+        from: Option<Snapshot>,
+        to: Snapshot,
+        lacks: Lacks,
+    ) -> Stream {
+        let purpose = if self.options.in_place {
+            Purpose::InPlace
+        } else {
+            Purpose::Stage
+        };
+        let header = Header {
+            purpose,
+            exclude: [report.exclude.clone(), self.options.exclude.clone()],
+            ..Header::default()
+        };
+        let steps = reads_steps(report).then_some(Request {
+            header,
+            lacks,
+            skipped: 0,
+        });
+        Stream {
+            from,
+            to,
+            scope: Scope {
+                dir: self.options.dir.clone(),
+                only: None,
+            },
+            position: 0,
+            steps,
+        }
     }
 
     async fn send(&self, course: &mut RunProgress, stream: &Stream) -> Outcome<()> {
         let began = Instant::now();
-        let receiver = self.link.receiver(if self.trigger == Trigger::Force { &["--json", "--force"] } else { &["--json"] });
-        let feed = |input| self.fs.send(stream, Paced::new(input, self.rate), STALL_TIME_MAX, self.meter);
+        let receiver = self.link.receiver(if self.trigger == Trigger::Force {
+            &["--json", "--force"]
+        } else {
+            &["--json"]
+        });
+        let feed = |input| {
+            self.fs.send(
+                stream,
+                Paced::new(input, self.rate),
+                STALL_TIME_MAX,
+                self.meter,
+            )
+        };
         let (bytes, printed) = Box::pin(converse(receiver, END_TIME_MAX, feed)).await?;
-        (course.run.bytes, course.run.seconds) = (course.run.bytes + bytes, course.run.seconds + began.elapsed().as_secs());
-        course.warnings.extend(Some(printed.warnings).filter(|text| !text.is_empty()));
-        self.accept(read_report(&printed.output)?).await.map(|report| course.report = report)
+        (course.run.bytes, course.run.seconds) = (
+            course.run.bytes + bytes,
+            course.run.seconds + began.elapsed().as_secs(),
+        );
+        course
+            .warnings
+            .extend(Some(printed.warnings).filter(|text| !text.is_empty()));
+        self.accept(read_report(&printed.output)?)
+            .await
+            .map(|report| course.report = report)
     }
 
     /// Sends changes, and records them as a further part of a run.
     async fn deliver(&self, course: &mut RunProgress, stream: &Stream) -> Outcome<()> {
         self.send(course, stream).await?;
         // The status must not call the copy whole while it waits for a further stream.
-        self.fs.record_flaws(self.target, &course.report.flaws).await?;
+        self.fs
+            .record_flaws(self.target, &course.report.flaws)
+            .await?;
         course.run.as_of = stream.to.title.taken;
         let (target, run) = (self.target.into(), course.run);
         let ran = if course.report.has_gaps {
@@ -204,10 +304,14 @@ impl Runner<'_> {
         };
         self.fs.change(ran).await?;
         self.release(Some(&stream.to), 0).await?;
-        self.fs.node.note_common(self.fs.id, stream.from.as_ref(), &stream.to).await
+        self.fs
+            .node
+            .note_common(self.fs.id, stream.from.as_ref(), &stream.to)
+            .await
     }
 
-    /// Lets the target compare itself with a snapshot. If it has that one, its own exclusions count.
+    /// Lets the target compare itself with a snapshot. If it has that one, its own exclusions
+    /// count.
     async fn compare(
         &self,
         course: &mut RunProgress,
@@ -216,7 +320,9 @@ impl Runner<'_> {
         lacks: Lacks,
     ) -> Outcome<()> {
         let mut stream = self.stream(&course.report, None, with.clone(), lacks);
-        let Some(Request { header, .. }) = &mut stream.steps else { bail!("{NEEDS_STAGING}") };
+        let Some(Request { header, .. }) = &mut stream.steps else {
+            bail!("{NEEDS_STAGING}")
+        };
         header.purpose = Purpose::Compare(how);
         if is_common {
             header.exclude[1] = course.report.exclude.clone();
@@ -224,51 +330,102 @@ impl Runner<'_> {
         self.send(course, &stream).await
     }
 
-    /// A file system that has filled without a snapshot has kept no blocks for removals, so nobody could empty it under a first one.
-    /// One with a snapshot must run, because only that frees its removed files.
+    /// A file system that has filled without a snapshot has kept no blocks for removals, so nobody
+    /// could empty it under a first one. One with a snapshot must run, because only that frees its
+    /// removed files.
     async fn require_space(&self) -> Outcome<()> {
-        let usage = self.fs.fs.disk().usage().await.context(|| "the free space is unknown".into())?;
-        if !usage.is_partial && usage.for_removals == 0 && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1) {
+        let usage = self
+            .fs
+            .fs
+            .disk()
+            .usage()
+            .await
+            .context(|| "the free space is unknown".into())?;
+        if !usage.is_partial
+            && usage.for_removals == 0
+            && usage.free < FREE_MIN.0.min(usage.blocks / FREE_MIN.1)
+        {
             bail!("the source is full; remove some files");
         }
         Ok(())
     }
 
-    /// Compares the whole copy with its snapshot by checksums, or with the present if it has none. It changes no file.
+    /// Compares the whole copy with its snapshot by checksums, or with the present if it has none.
+    /// It changes no file.
     pub(super) async fn verify(&self) -> Outcome<Flaws> {
         let mut course = self.begin().await?;
-        if course.report.partial.take().is_some_and(|partial| !partial.is_staged) {
+        if course
+            .report
+            .partial
+            .take()
+            .is_some_and(|partial| !partial.is_staged)
+        {
             bail!("it has a part of a stream; let 'pulsar replicate run' end that first");
         }
-        let (common, how) = (self.common(&course.report).ok().flatten(), Comparison { is_thorough: true, mends: false });
-        let side = self.fs.side(common.as_ref().map(|common| common.title.name.as_str())).await?;
-        self.compare(&mut course, (&side.1, common.is_some()), how, Lacks::new()).await.map(|()| course.report.flaws)
+        let (common, how) = (
+            self.common(&course.report).ok().flatten(),
+            Comparison {
+                is_thorough: true,
+                mends: false,
+            },
+        );
+        let side = self
+            .fs
+            .side(common.as_ref().map(|common| common.title.name.as_str()))
+            .await?;
+        self.compare(&mut course, (&side.1, common.is_some()), how, Lacks::new())
+            .await
+            .map(|()| course.report.flaws)
     }
 
     /// The snapshot from which the next stream starts.
     fn common(&self, report: &TargetReport) -> Outcome<Option<Snapshot>> {
         match self.plan(report)? {
             Plan::Advance(common) => Ok(common),
-            Plan::Resume(..) => bail!("the target has kept a part of a stream; 'pulsar receive --drop' there drops it"),
+            Plan::Resume(..) => bail!(
+                "the target has kept a part of a stream; 'pulsar receive --drop' there drops it"
+            ),
         }
     }
 
     /// Ends the stream that the target has in part, one way or the other.
     async fn end_partial(&self, course: &mut RunProgress) -> Outcome<()> {
-        let Some(partial) = course.report.partial.clone() else { return Ok(()) };
+        let Some(partial) = course.report.partial.clone() else {
+            return Ok(());
+        };
         if reads_steps(&course.report) && gives_up(&self.fs.snapshots(), &partial, self.trigger) {
-            return self.accept(self.link.drop_partial().await?).await.map(|report| course.report = report);
+            return self
+                .accept(self.link.drop_partial().await?)
+                .await
+                .map(|report| course.report = report);
         }
         if let Plan::Resume(from, to, position) = self.plan(&course.report)? {
-            let stream = self.stream(&course.report, from, to, self.wants(&course.report).await?.lacks);
+            let stream = self.stream(
+                &course.report,
+                from,
+                to,
+                self.wants(&course.report).await?.lacks,
+            );
             let steps = stream.steps.filter(|_| partial.version == Some(2));
-            self.deliver(course, &Stream { position, steps, ..stream }).await?;
+            self.deliver(
+                course,
+                &Stream {
+                    position,
+                    steps,
+                    ..stream
+                },
+            )
+            .await?;
         }
         Ok(())
     }
 
     /// Finds the snapshot from which the next stream starts, and what the target lacks of it.
-    async fn survey(&self, course: &mut RunProgress, repairs: bool) -> Outcome<(Option<Snapshot>, Lacks)> {
+    async fn survey(
+        &self,
+        course: &mut RunProgress,
+        repairs: bool,
+    ) -> Outcome<(Option<Snapshot>, Lacks)> {
         let (report, wants) = (&course.report, self.wants(&course.report).await?);
         let common = match self.common(report) {
             _ if report.is_torn && report.compared.is_none() => None,
@@ -278,9 +435,11 @@ impl Runner<'_> {
             common => Some(common?),
         };
         // Version 1 does not tell which files it has skipped.
-        let is_unknown = report.has_gaps && report.flaws.skipped == 0 || wants.source != self.fs.uuid();
+        let is_unknown =
+            report.has_gaps && report.flaws.skipped == 0 || wants.source != self.fs.uuid();
         let is_thorough = repairs || is_unknown || common.is_none();
-        let needs_comparison = reads_steps(report) && (is_thorough || wants.lacks.values().any(|lack| lack.is_doubted));
+        let needs_comparison = reads_steps(report)
+            && (is_thorough || wants.lacks.values().any(|lack| lack.is_doubted));
         let (with, is_common) = match common {
             Some(Some(common)) if needs_comparison => (common, true),
             Some(common) => return Ok((common, wants.lacks)),
@@ -289,19 +448,32 @@ impl Runner<'_> {
                 (self.take_snapshot().await?, false)
             }
         };
-        self.compare(course, (&with, is_common), Comparison { is_thorough, mends: true }, wants.lacks).await?;
+        self.compare(
+            course,
+            (&with, is_common),
+            Comparison {
+                is_thorough,
+                mends: true,
+            },
+            wants.lacks,
+        )
+        .await?;
         Ok((Some(with), self.wants(&course.report).await?.lacks))
     }
 
     /// Brings the target up to date, and sends what it finds missing.
     pub(super) async fn run(&self) -> Outcome<(Run, Receipt)> {
         let mut course = self.begin().await?;
-        if !reads_steps(&course.report) && (self.trigger == Trigger::Repair || self.options.exclude != Exclusions::default()) {
+        if !reads_steps(&course.report)
+            && (self.trigger == Trigger::Repair || self.options.exclude != Exclusions::default())
+        {
             bail!("{NEEDS_STAGING}");
         }
         Box::pin(self.end_partial(&mut course)).await?;
         for round in 0..ROUNDS_MAX {
-            let (common, lacks) = Box::pin(self.survey(&mut course, self.trigger == Trigger::Repair && round == 0)).await?;
+            let (common, lacks) =
+                Box::pin(self.survey(&mut course, self.trigger == Trigger::Repair && round == 0))
+                    .await?;
             // The stream of the last failed run may still be on its way.
             self.release(common.as_ref(), 1).await?;
             let stream = self.stream(&course.report, common, self.take_snapshot().await?, lacks);
@@ -310,9 +482,27 @@ impl Runner<'_> {
                 break;
             }
         }
-        let RunProgress { run, report: TargetReport { has_gaps, flaws, .. }, mut warnings } = course;
-        warnings.extend(flaws.first_skipped.first().map(|first| format!("the first skipped file is {first}")));
-        Ok((run, Receipt { has_gaps, flaws, warnings: warnings.join("; ") }))
+        let RunProgress {
+            run,
+            report: TargetReport {
+                has_gaps, flaws, ..
+            },
+            mut warnings,
+        } = course;
+        warnings.extend(
+            flaws
+                .first_skipped
+                .first()
+                .map(|first| format!("the first skipped file is {first}")),
+        );
+        Ok((
+            run,
+            Receipt {
+                has_gaps,
+                flaws,
+                warnings: warnings.join("; "),
+            },
+        ))
     }
 }
 
@@ -322,15 +512,31 @@ mod tests {
     use cluster::config::Title;
 
     fn id(number: u8) -> SnapshotId {
-        SnapshotId { name: number.to_string(), uuid: hex(&[number; 16]) }
+        SnapshotId {
+            name: number.to_string(),
+            uuid: hex(&[number; 16]),
+        }
     }
 
     #[test]
     fn runs_build_on_the_common_snapshot() {
         let mut own = Snapshots::default();
-        let came_back = Origin::Received { dir: "/".into(), is_replica: false };
-        for (number, origin) in (0..).zip([Origin::Replication("t".into()), came_back, Origin::Manual]) {
-            own.add(0, Title { name: number.to_string(), uuid: [number; 16], taken: 0, origin });
+        let came_back = Origin::Received {
+            dir: "/".into(),
+            is_replica: false,
+        };
+        for (number, origin) in
+            (0..).zip([Origin::Replication("t".into()), came_back, Origin::Manual])
+        {
+            own.add(
+                0,
+                Title {
+                    name: number.to_string(),
+                    uuid: [number; 16],
+                    taken: 0,
+                    origin,
+                },
+            );
         }
         let at = |number: usize| own.all[number].clone();
         let has = |current: Option<u8>, snapshots: &[u8]| TargetReport {
@@ -350,26 +556,68 @@ mod tests {
             ..has(Some(0), &[0])
         };
         let next = |target, force| plan(&own, &target, true, force).ok();
-        assert_eq!(next(has(Some(0), &[]), false), Some(Plan::Advance(Some(at(0)))));
-        assert_eq!(next(has(Some(0), &[0, 1, 2]), false), Some(Plan::Advance(Some(at(1)))));
-        assert_eq!(next(partial(2), false), Some(Plan::Resume(Some(at(0)), at(2), 7)));
+        assert_eq!(
+            next(has(Some(0), &[]), false),
+            Some(Plan::Advance(Some(at(0))))
+        );
+        assert_eq!(
+            next(has(Some(0), &[0, 1, 2]), false),
+            Some(Plan::Advance(Some(at(1))))
+        );
+        assert_eq!(
+            next(partial(2), false),
+            Some(Plan::Resume(Some(at(0)), at(2), 7))
+        );
         assert_eq!(next(partial(2), true), Some(Plan::Advance(Some(at(0)))));
-        assert_eq!([false, true].map(|force| next(partial(9), force)), [None, Some(Plan::Advance(Some(at(0))))]);
-        assert_eq!([false, true].map(|force| next(has(None, &[]), force)), [None, Some(Plan::Advance(None))]);
+        assert_eq!(
+            [false, true].map(|force| next(partial(9), force)),
+            [None, Some(Plan::Advance(Some(at(0))))]
+        );
+        assert_eq!(
+            [false, true].map(|force| next(has(None, &[]), force)),
+            [None, Some(Plan::Advance(None))]
+        );
         assert_eq!(next(has(Some(9), &[]), true), None);
-        assert_eq!(next(TargetReport { compared: Some(id(2)), ..has(Some(9), &[]) }, false), Some(Plan::Advance(Some(at(2)))));
+        assert_eq!(
+            next(
+                TargetReport {
+                    compared: Some(id(2)),
+                    ..has(Some(9), &[])
+                },
+                false
+            ),
+            Some(Plan::Advance(Some(at(2))))
+        );
     }
 
     #[test]
     fn only_a_hopeless_first_stream_is_dropped() {
         let mut own = Snapshots::default();
-        own.add(0, Title { uuid: [0; 16], ..Title::default() });
+        own.add(
+            0,
+            Title {
+                uuid: [0; 16],
+                ..Title::default()
+            },
+        );
         let drops = |from: Option<u8>, to, is_full| {
-            let partial =
-                PartialStream { from: from.map(id), to: id(to), position: 7, version: Some(2), is_staged: true, is_full };
+            let partial = PartialStream {
+                from: from.map(id),
+                to: id(to),
+                position: 7,
+                version: Some(2),
+                is_staged: true,
+                is_full,
+            };
             [Trigger::Timetable, Trigger::Force].map(|trigger| gives_up(&own, &partial, trigger))
         };
-        assert_eq!([drops(None, 0, false), drops(None, 0, true)], [[false, false], [false, true]]);
-        assert_eq!([drops(Some(0), 0, false), drops(Some(0), 9, false)], [[false, true], [true, true]]);
+        assert_eq!(
+            [drops(None, 0, false), drops(None, 0, true)],
+            [[false, false], [false, true]]
+        );
+        assert_eq!(
+            [drops(Some(0), 0, false), drops(Some(0), 9, false)],
+            [[false, true], [true, true]]
+        );
     }
 }

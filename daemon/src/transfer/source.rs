@@ -31,7 +31,11 @@ pub(super) struct Stream {
 }
 
 pub(super) fn version(snapshot: &Snapshot) -> Version {
-    Version { name: snapshot.title.name.clone(), uuid: snapshot.title.uuid, taken: snapshot.title.taken }
+    Version {
+        name: snapshot.title.name.clone(),
+        uuid: snapshot.title.uuid,
+        taken: snapshot.title.taken,
+    }
 }
 
 /// One side of a comparison. A snapshot of the present ends with it.
@@ -51,14 +55,25 @@ impl Drop for Side {
 }
 
 fn line(difference: &Difference, scope: &Scope) -> DifferenceLine {
-    let show = |path: &Path| show_path(&path.names().fold(scope.dir.clone(), |above, name| above.join(name)).0);
+    let show = |path: &Path| {
+        show_path(
+            &path
+                .names()
+                .fold(scope.dir.clone(), |above, name| above.join(name))
+                .0,
+        )
+    };
     let (change, to) = match difference {
         Difference::Added(_) => (Change::Added, None),
         Difference::Removed(_) => (Change::Removed, None),
         Difference::Modified(_) => (Change::Modified, None),
         Difference::Renamed(_, to) => (Change::Renamed, Some(show(to))),
     };
-    DifferenceLine { change, path: show(difference.path()), to }
+    DifferenceLine {
+        change,
+        path: show(difference.path()),
+        to,
+    }
 }
 
 impl Opened {
@@ -66,7 +81,14 @@ impl Opened {
         let this = self.clone();
         match name {
             Some(name) => Ok(Side(this, self.named(name)?)),
-            None => in_full(async move { this.take("present", this.passing(), None).await.map(|taken| Side(this, taken)) }).await,
+            None => {
+                in_full(async move {
+                    this.take("present", this.passing(), None)
+                        .await
+                        .map(|taken| Side(this, taken))
+                })
+                .await
+            }
         }
     }
 
@@ -78,9 +100,9 @@ impl Opened {
         };
         match found {
             Err(FsError::NotFound | FsError::NotDirectory) => Ok(None),
-            found => {
-                found.map(|found| Some(found.kind)).context(|| format!("cannot find {} in {}", show_path(&path.0), self.name))
-            }
+            found => found
+                .map(|found| Some(found.kind))
+                .context(|| format!("cannot find {} in {}", show_path(&path.0), self.name)),
         }
     }
 
@@ -88,8 +110,16 @@ impl Opened {
         if self.kind(Some(snapshot), dir).await? == Some(FileKind::Directory) {
             return Ok(());
         }
-        let at = if snapshot.passing_for().is_some() { String::new() } else { format!("@{}", snapshot.title.name) };
-        Err(Failure::new(format!("{}{at} has no directory {}", self.name, show_path(&dir.0))))
+        let at = if snapshot.passing_for().is_some() {
+            String::new()
+        } else {
+            format!("@{}", snapshot.title.name)
+        };
+        Err(Failure::new(format!(
+            "{}{at} has no directory {}",
+            self.name,
+            show_path(&dir.0)
+        )))
     }
 
     pub(super) async fn diff(
@@ -98,44 +128,89 @@ impl Opened {
         scope: &Scope,
         meter: &Meter,
     ) -> Outcome<Vec<DifferenceLine>> {
-        let (from, to) = (self.side(from.as_deref()).await?, self.side(to.as_deref()).await?);
+        let (from, to) = (
+            self.side(from.as_deref()).await?,
+            self.side(to.as_deref()).await?,
+        );
         let mut holds = Vec::new();
         // Nothing may keep a snapshot of the present beyond the comparison.
-        for side in [&from.1, &to.1].into_iter().filter(|side| side.passing_for().is_none()) {
+        for side in [&from.1, &to.1]
+            .into_iter()
+            .filter(|side| side.passing_for().is_none())
+        {
             holds.push(self.hold(side, Work::Diff).await);
         }
         self.require_directory(&from.1, &scope.dir).await?;
         self.require_directory(&to.1, &scope.dir).await?;
-        let differences = self.fs.diff(&from.1, &to.1, scope, &mut |text, done, total| meter.set(text, done, total)).await;
+        let differences = self
+            .fs
+            .diff(&from.1, &to.1, scope, &mut |text, done, total| {
+                meter.set(text, done, total)
+            })
+            .await;
         let differences = differences.map_err(|error| self.explain("compare", error))?;
-        Ok(differences.iter().map(|difference| line(difference, scope)).collect())
+        Ok(differences
+            .iter()
+            .map(|difference| line(difference, scope))
+            .collect())
     }
 
     pub(super) fn explain(&self, verb: &str, error: FsError) -> Failure {
-        let why = if error == FsError::Stale { "somebody has deleted a snapshot meanwhile".into() } else { error.to_string() };
-        Failure::new(format!("cannot {verb} the snapshots of {}: {why}", self.name))
+        let why = if error == FsError::Stale {
+            "somebody has deleted a snapshot meanwhile".into()
+        } else {
+            error.to_string()
+        };
+        Failure::new(format!(
+            "cannot {verb} the snapshots of {}: {why}",
+            self.name
+        ))
     }
 
-    /// The part that a restore of a path covers. A directory is its own top, so that no name crosses the border of its quota.
+    /// The part that a restore of a path covers. A directory is its own top, so that no name
+    /// crosses the border of its quota.
     pub(super) async fn locate(&self, snapshot: &str, path: &Path) -> Outcome<Scope> {
         let (shown, fs) = (show_path(&path.0), &self.name);
         let Some(then) = self.kind(Some(&self.named(snapshot)?), path).await? else {
-            bail!("{fs}@{snapshot} has no {shown}; 'pulsar snapshot diff {fs} {snapshot}' lists the changes");
+            bail!(
+                "{fs}@{snapshot} has no {shown}; 'pulsar snapshot diff {fs} {snapshot}' lists the \
+                 changes"
+            );
         };
-        let stays_directory = then == FileKind::Directory && self.kind(None, path).await? == Some(then);
+        let stays_directory =
+            then == FileKind::Directory && self.kind(None, path).await? == Some(then);
         let Some((dir, name)) = path.split().filter(|_| !stays_directory) else {
-            return Ok(Scope { dir: path.clone(), only: None });
+            return Ok(Scope {
+                dir: path.clone(),
+                only: None,
+            });
         };
         if self.kind(None, &dir).await? != Some(FileKind::Directory) {
-            bail!("the directory {} is gone; restore that, or create it first", show_path(&dir.0));
+            bail!(
+                "the directory {} is gone; restore that, or create it first",
+                show_path(&dir.0)
+            );
         }
-        Ok(Scope { dir, only: Some(name) })
+        Ok(Scope {
+            dir,
+            only: Some(name),
+        })
     }
 
     /// The stream that a command asks for.
-    pub(super) fn stream(&self, from: Option<&str>, to: &str, scope: Option<Scope>, position: u64) -> Outcome<Stream> {
-        let (from, to) = (from.map(|name| self.named(name)).transpose()?, self.named(to)?);
-        // The other site knows such a snapshot as the contents of that directory, and the whole file system would not fit it.
+    pub(super) fn stream(
+        &self,
+        from: Option<&str>,
+        to: &str,
+        scope: Option<Scope>,
+        position: u64,
+    ) -> Outcome<Stream> {
+        let (from, to) = (
+            from.map(|name| self.named(name)).transpose()?,
+            self.named(to)?,
+        );
+        // The other site knows such a snapshot as the contents of that directory, and the whole
+        // file system would not fit it.
         if let Some(Snapshot { title, .. }) = from.as_ref().filter(|_| scope.is_none())
             && let Origin::Received { dir, .. } = &title.origin
             && dir != "/"
@@ -143,7 +218,13 @@ impl Opened {
             let (name, whole) = (&title.name, "or '--dir /' for the whole file system");
             bail!("{name} has arrived in the directory {dir}; add '--dir {dir}', {whole}");
         }
-        Ok(Stream { from, to, scope: scope.unwrap_or_default(), position, steps: None })
+        Ok(Stream {
+            from,
+            to,
+            scope: scope.unwrap_or_default(),
+            position,
+            steps: None,
+        })
     }
 
     /// Writes a stream, and returns its size. The reader may take `patience` for each batch.
@@ -154,7 +235,12 @@ impl Opened {
         patience: Duration,
         meter: &Meter,
     ) -> Outcome<u64> {
-        let Stream { from, scope, position, .. } = stream;
+        let Stream {
+            from,
+            scope,
+            position,
+            ..
+        } = stream;
         let mut holds = Vec::new();
         for snapshot in from.iter().chain([&stream.to]) {
             if snapshot.passing_for().is_none() {
@@ -163,7 +249,12 @@ impl Opened {
             self.require_directory(snapshot, &scope.dir).await?;
         }
         let is_replica = matches!(stream.to.title.origin, Origin::Replication(_));
-        let subject = Subject { from: from.as_ref().map(version), to: version(&stream.to), dir: scope.dir.clone(), is_replica };
+        let subject = Subject {
+            from: from.as_ref().map(version),
+            to: version(&stream.to),
+            dir: scope.dir.clone(),
+            is_replica,
+        };
         let ((sink, mut batches), written) = (mpsc::channel(BATCHES_MAX), &AtomicU64::new(0));
         let sending = async move {
             let mut progress = |text: &str, done, total| match written.load(Ordering::Relaxed) {
@@ -173,19 +264,45 @@ impl Opened {
             let sides = (from.as_ref(), &stream.to);
             let sent = match &stream.steps {
                 Some(Request { header, lacks, .. }) => {
-                    let header = Header { subject, source: self.uuid(), ..header.clone() };
-                    let request = Request { header, lacks: lacks.clone(), skipped: *position };
-                    self.fs.send_steps(sides, scope, &request, &sink, &mut progress).await
+                    let header = Header {
+                        subject,
+                        source: self.uuid(),
+                        ..header.clone()
+                    };
+                    let request = Request {
+                        header,
+                        lacks: lacks.clone(),
+                        skipped: *position,
+                    };
+                    self.fs
+                        .send_steps(sides, scope, &request, &sink, &mut progress)
+                        .await
                 }
-                None => self.fs.send(sides, scope, (subject, *position), &sink, &mut progress).await,
+                None => {
+                    self.fs
+                        .send(sides, scope, (subject, *position), &sink, &mut progress)
+                        .await
+                }
             };
             sent.map_err(|error| self.explain("send", error))
         };
         let writing = async {
             while let Some(batch) = batches.recv().await {
-                let stalled = |_| Failure::new(format!("the receiver has taken nothing for {} s", patience.as_secs()));
-                let write = tokio::time::timeout(patience, to.write_all(&batch)).await.map_err(stalled)?;
-                write.context(|| super::READER_GONE.into()).map_err(|gone| Failure { cause: Some(Cause::ReaderGone), ..gone })?;
+                let stalled = |_| {
+                    Failure::new(format!(
+                        "the receiver has taken nothing for {} s",
+                        patience.as_secs()
+                    ))
+                };
+                let write = tokio::time::timeout(patience, to.write_all(&batch))
+                    .await
+                    .map_err(stalled)?;
+                write
+                    .context(|| super::READER_GONE.into())
+                    .map_err(|gone| Failure {
+                        cause: Some(Cause::ReaderGone),
+                        ..gone
+                    })?;
                 written.fetch_add(batch.len() as u64, Ordering::Relaxed);
             }
             Ok(())

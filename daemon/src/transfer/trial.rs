@@ -1,4 +1,5 @@
-//! Decides from a target's report whether a replication can work, and whether it turns the direction round.
+//! Decides from a target's report whether a replication can work, and whether it turns the
+//! direction round.
 //!
 //! Excludes: asking the target (`link`), and the orders (`orders`).
 
@@ -21,7 +22,12 @@ impl Pair<'_> {
 
     /// The target, if it is a whole file system of Pulsar.
     fn site(&self) -> Option<&SiteReport> {
-        self.target.place.as_ref().filter(|place| place.is_root)?.site.as_ref()
+        self.target
+            .place
+            .as_ref()
+            .filter(|place| place.is_root)?
+            .site
+            .as_ref()
     }
 
     pub(super) fn role(&self) -> Option<Role> {
@@ -29,14 +35,32 @@ impl Pair<'_> {
     }
 
     fn is_related(&self) -> bool {
-        let TargetReport { current, partial, snapshots, .. } = self.target;
-        current.iter().chain(partial.iter().map(|partial| &partial.to)).chain(snapshots).any(|id| self.has(&id.uuid))
+        let TargetReport {
+            current,
+            partial,
+            snapshots,
+            ..
+        } = self.target;
+        current
+            .iter()
+            .chain(partial.iter().map(|partial| &partial.to))
+            .chain(snapshots)
+            .any(|id| self.has(&id.uuid))
     }
 
-    /// Checks that a promoted target would take a stream. The target checks that too, but each try would cost a snapshot here.
+    /// Checks that a promoted target would take a stream. The target checks that too, but each try
+    /// would cost a snapshot here.
     pub(super) fn check_role(&self) -> Result<(), String> {
-        let is_restricted = self.target.place.as_ref().is_some_and(|place| place.is_restricted);
-        let leads_back = |site: &SiteReport| site.in_this_role.iter().any(|uuid| self.has(uuid) && !site.sent.contains(uuid));
+        let is_restricted = self
+            .target
+            .place
+            .as_ref()
+            .is_some_and(|place| place.is_restricted);
+        let leads_back = |site: &SiteReport| {
+            site.in_this_role
+                .iter()
+                .any(|uuid| self.has(uuid) && !site.sent.contains(uuid))
+        };
         match self.role() {
             None | Some(Role::Replica) => Ok(()),
             Some(Role::Promoted) if !is_restricted && self.site().is_some_and(leads_back) => Ok(()),
@@ -44,20 +68,39 @@ impl Pair<'_> {
         }
     }
 
-    /// Checks that the target can hold a copy. With `adopts`, it may have files that no stream has brought.
+    /// Checks that the target can hold a copy. With `adopts`, it may have files that no stream has
+    /// brought.
     pub(super) fn check_place(&self, adopts: bool) -> Result<(), String> {
-        let TargetReport { current, partial, place, .. } = self.target;
+        let TargetReport {
+            current,
+            partial,
+            place,
+            ..
+        } = self.target;
         if let Some(why) = place.as_ref().and_then(|place| place.obstacle.as_ref()) {
             return Err(format!("the target says: {why}"));
         }
-        if place.as_ref().and_then(|place| place.site.as_ref()).is_some_and(|site| site.uuid == hex(&self.uuid)) {
-            return Err("it lies in the file system that the replication copies; choose a directory outside".into());
+        if place
+            .as_ref()
+            .and_then(|place| place.site.as_ref())
+            .is_some_and(|site| site.uuid == hex(&self.uuid))
+        {
+            return Err(
+                "it lies in the file system that the replication copies; choose a directory \
+                 outside"
+                    .into(),
+            );
         }
-        let has_files = current.is_some() || partial.is_some() || place.as_ref().is_some_and(|place| !place.is_empty);
+        let has_files = current.is_some()
+            || partial.is_some()
+            || place.as_ref().is_some_and(|place| !place.is_empty);
         if has_files && !self.is_related() && !adopts {
-            return Err("it is not empty, and has no snapshot of this file system; choose an empty directory, \
-                        or let --adopt make it equal to the source, which moves its other files aside"
-                .into());
+            return Err(
+                "it is not empty, and has no snapshot of this file system; choose an empty \
+                 directory, or let --adopt make it equal to the source, which moves its other \
+                 files aside"
+                    .into(),
+            );
         }
         Ok(())
     }
@@ -65,29 +108,43 @@ impl Pair<'_> {
     /// The identity of this replica's last whole state, if the target has sent that.
     fn came_from_target(&self) -> Option<String> {
         let whole = hex(&self.own.last_whole()?.title.uuid);
-        let is_its_own = self.target.current.as_ref().is_none_or(|current| current.uuid != whole);
+        let is_its_own = self
+            .target
+            .current
+            .as_ref()
+            .is_none_or(|current| current.uuid != whole);
         (is_its_own && self.target.snapshots.iter().any(|id| id.uuid == whole)).then_some(whole)
     }
 
-    /// Whether a plain order promotes this replica, because it leads to its source, which has ended its own replication.
+    /// Whether a plain order promotes this replica, because it leads to its source, which has ended
+    /// its own replication.
     pub(super) fn turns_by_itself(&self) -> Result<bool, String> {
-        let site = self.target.place.as_ref().and_then(|place| place.site.as_ref());
+        let site = self
+            .target
+            .place
+            .as_ref()
+            .and_then(|place| place.site.as_ref());
         match self.came_from_target() {
-            Some(whole) if site.is_some_and(|site| site.sent.contains(&whole)) => {
-                Err("it is the source of this replica; 'pulsar replicate reverse' turns the direction".into())
-            }
+            Some(whole) if site.is_some_and(|site| site.sent.contains(&whole)) => Err(
+                "it is the source of this replica; 'pulsar replicate reverse' turns the direction"
+                    .into(),
+            ),
             whole => Ok(whole.is_some()),
         }
     }
 
     /// Checks that this file system may make the target its replica.
     pub(super) fn check_reversal(&self) -> Result<(), String> {
-        let site = self.site().ok_or("it is not the root of a file system on a cluster that knows replicas")?;
+        let site = self
+            .site()
+            .ok_or("it is not the root of a file system on a cluster that knows replicas")?;
         match site.role {
-            _ if !self.is_related() => {
-                Err("it has no snapshot in common with this file system; use 'pulsar replicate add'".into())
-            }
-            Some(Role::Promoting | Role::Promoted) if !site.in_this_role.iter().any(|uuid| self.has(uuid)) => {
+            _ if !self.is_related() => Err("it has no snapshot in common with this file system; \
+                                            use 'pulsar replicate add'"
+                .into()),
+            Some(Role::Promoting | Role::Promoted)
+                if !site.in_this_role.iter().any(|uuid| self.has(uuid)) =>
+            {
                 Err(format!("the target says: {PROMOTED}"))
             }
             _ => Ok(()),
@@ -98,8 +155,9 @@ impl Pair<'_> {
     pub(super) fn check_hand_over(&self) -> Result<(), String> {
         match self.came_from_target().zip(self.site()) {
             Some((whole, site)) if !site.in_this_role.contains(&whole) => Err(
-                "it is read-only now, but its last changes have not arrived here; run 'pulsar replicate run' there, and repeat \
-                     this command. 'pulsar replicate promote' here would give them up"
+                "it is read-only now, but its last changes have not arrived here; run 'pulsar \
+                     replicate run' there, and repeat this command. 'pulsar replicate promote' \
+                     here would give them up"
                     .into(),
             ),
             _ => Ok(()),
@@ -120,13 +178,31 @@ mod tests {
 
     /// A file system that has received the snapshot 1.
     fn own(role: Option<Role>) -> Snapshots {
-        let (mut own, origin) = (Snapshots::default(), Origin::Received { dir: "/".into(), is_replica: true });
-        own.add(0, Title { uuid: [1; 16], origin, ..Title::default() });
+        let (mut own, origin) = (
+            Snapshots::default(),
+            Origin::Received {
+                dir: "/".into(),
+                is_replica: true,
+            },
+        );
+        own.add(
+            0,
+            Title {
+                uuid: [1; 16],
+                origin,
+                ..Title::default()
+            },
+        );
         own.sites.role = role;
         own
     }
 
-    fn target(role: Option<Role>, snapshots: &[u8], in_this_role: &[u8], sent: &[u8]) -> TargetReport {
+    fn target(
+        role: Option<Role>,
+        snapshots: &[u8],
+        in_this_role: &[u8],
+        sent: &[u8],
+    ) -> TargetReport {
         let site = SiteReport {
             uuid: hex(&[8; 16]),
             role,
@@ -135,29 +211,65 @@ mod tests {
             ..SiteReport::default()
         };
         TargetReport {
-            snapshots: uuids(snapshots).into_iter().map(|uuid| SnapshotId { name: String::new(), uuid }).collect(),
-            place: Some(PlaceReport { is_root: true, site: Some(site), ..PlaceReport::default() }),
+            snapshots: uuids(snapshots)
+                .into_iter()
+                .map(|uuid| SnapshotId {
+                    name: String::new(),
+                    uuid,
+                })
+                .collect(),
+            place: Some(PlaceReport {
+                is_root: true,
+                site: Some(site),
+                ..PlaceReport::default()
+            }),
             ..TargetReport::default()
         }
     }
 
     fn pair<'a>(own: &'a Snapshots, target: &'a TargetReport) -> Pair<'a> {
-        Pair { uuid: [7; 16], own, target }
+        Pair {
+            uuid: [7; 16],
+            own,
+            target,
+        }
     }
 
     #[test]
     fn a_foreign_directory_needs_adoption() {
-        let (own, foreign, related) = (own(None), target(None, &[2], &[], &[]), target(None, &[1], &[], &[]));
-        assert_eq!([false, true].map(|adopts| pair(&own, &foreign).check_place(adopts).is_ok()), [false, true]);
+        let (own, foreign, related) = (
+            own(None),
+            target(None, &[2], &[], &[]),
+            target(None, &[1], &[], &[]),
+        );
+        assert_eq!(
+            [false, true].map(|adopts| pair(&own, &foreign).check_place(adopts).is_ok()),
+            [false, true]
+        );
         assert_eq!(pair(&own, &related).check_place(false), Ok(()));
-        assert!(Pair { uuid: [8; 16], ..pair(&own, &related) }.check_place(true).is_err());
-        assert_eq!(pair(&own, &TargetReport::default()).check_place(false), Ok(()));
+        assert!(
+            Pair {
+                uuid: [8; 16],
+                ..pair(&own, &related)
+            }
+            .check_place(true)
+            .is_err()
+        );
+        assert_eq!(
+            pair(&own, &TargetReport::default()).check_place(false),
+            Ok(())
+        );
     }
 
     #[test]
     fn the_old_source_cannot_reverse() {
         let (own, promoted) = (own(None), Some(Role::Promoted));
-        let checks = |target| [pair(&own, &target).check_role().is_ok(), pair(&own, &target).check_reversal().is_ok()];
+        let checks = |target| {
+            [
+                pair(&own, &target).check_role().is_ok(),
+                pair(&own, &target).check_reversal().is_ok(),
+            ]
+        };
         assert_eq!(checks(target(promoted, &[1, 2], &[2], &[])), [false, false]);
         assert_eq!(checks(target(promoted, &[1], &[1], &[1])), [false, true]);
         assert_eq!(checks(target(promoted, &[1], &[1], &[])), [true, true]);
@@ -166,10 +278,21 @@ mod tests {
     #[test]
     fn a_replica_waits_for_the_last_changes() {
         let (own, demoted) = (own(Some(Role::Replica)), Some(Role::Replica));
-        assert!(pair(&own, &target(demoted, &[1], &[], &[1])).check_hand_over().is_err());
-        assert_eq!(pair(&own, &target(demoted, &[1], &[1], &[1])).check_hand_over(), Ok(()));
+        assert!(
+            pair(&own, &target(demoted, &[1], &[], &[1]))
+                .check_hand_over()
+                .is_err()
+        );
+        assert_eq!(
+            pair(&own, &target(demoted, &[1], &[1], &[1])).check_hand_over(),
+            Ok(())
+        );
         let turns = |target| pair(&own, &target).turns_by_itself().ok();
-        let targets = [target(None, &[1], &[], &[1]), target(None, &[1], &[], &[]), target(None, &[], &[], &[])];
+        let targets = [
+            target(None, &[1], &[], &[1]),
+            target(None, &[1], &[], &[]),
+            target(None, &[], &[], &[]),
+        ];
         assert_eq!(targets.map(turns), [None, Some(true), Some(false)]);
     }
 }

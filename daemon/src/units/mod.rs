@@ -1,4 +1,5 @@
-//! Restarts the systemd units whose programs a loss has blocked, if the setting `restart_units` names them.
+//! Restarts the systemd units whose programs a loss has blocked, if the setting `restart_units`
+//! names them.
 //!
 //! - `rules` says which units the daemon must leave alone.
 //! - `restarts` takes each of the others from its kill to its start.
@@ -28,7 +29,8 @@ const UNITS_MAX: usize = 4096;
 pub(crate) struct BlockedUnits {
     /// The time of the newest loss.
     pub lost_at: Duration,
-    /// Each unit with the time of the newest loss before its sighting. A run that has begun later has seen no lost data.
+    /// Each unit with the time of the newest loss before its sighting. A run that has begun later
+    /// has seen no lost data.
     pub units: BTreeMap<String, Duration>,
 }
 
@@ -48,18 +50,26 @@ impl BlockedUnits {
 
 /// The time on the clock of systemd's timestamps.
 pub(crate) fn now() -> Duration {
-    clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default()
+    clock_gettime(ClockId::CLOCK_MONOTONIC)
+        .map(Duration::from)
+        .unwrap_or_default()
 }
 
-/// Whether a text can be the name of a unit. Such a text is safe to print, and is no option or pattern for `systemctl`.
+/// Whether a text can be the name of a unit. Such a text is safe to print, and is no option or
+/// pattern for `systemctl`.
 pub(crate) fn is_name(text: &str) -> bool {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:@\\".contains(&byte));
+    let is_plain = text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:@\\".contains(&byte));
     is_plain && (1..=255).contains(&text.len()) && !text.starts_with('-')
 }
 
-/// The unit that a control group belongs to. Users and containers name the groups below it, so those do not count.
+/// The unit that a control group belongs to. Users and containers name the groups below it, so
+/// those do not count.
 pub(crate) fn unit_of(group: &str) -> Option<&str> {
-    let name = group.split('/').find(|name| !name.is_empty() && !name.ends_with(".slice"))?;
+    let name = group
+        .split('/')
+        .find(|name| !name.is_empty() && !name.ends_with(".slice"))?;
     // systemd puts this in front of a name that the kernel could use for a file.
     let name = name.strip_prefix('_').unwrap_or(name);
     (is_name(name) && (name.ends_with(".service") || name.ends_with(".scope"))).then_some(name)
@@ -67,7 +77,11 @@ pub(crate) fn unit_of(group: &str) -> Option<&str> {
 
 /// Why the daemon cannot restart units on this machine.
 pub(crate) fn obstacle() -> Option<String> {
-    if has_systemd() { Cgroup::own().err().map(|error| error.to_string()) } else { Some("systemd does not run here".into()) }
+    if has_systemd() {
+        Cgroup::own().err().map(|error| error.to_string())
+    } else {
+        Some("systemd does not run here".into())
+    }
 }
 
 /// The machine's systemd.
@@ -95,16 +109,26 @@ impl Systemd for Machine {
 }
 
 /// Restarts blocked units until the daemon stops. Returns at once if the settings name none.
-pub(crate) async fn restart_blocked(settings: Settings, blocklist: Arc<MountBlocklist>, events: Arc<EventLog>) {
+pub(crate) async fn restart_blocked(
+    settings: Settings,
+    blocklist: Arc<MountBlocklist>,
+    events: Arc<EventLog>,
+) {
     if settings.restart_units.is_empty() || obstacle().is_some() {
         return;
     }
-    // If the daemon ends between a kill and a start, the next one finds the unit here. A reboot empties this directory.
+    // If the daemon ends between a kill and a start, the next one finds the unit here. A reboot
+    // empties this directory.
     let file = settings.control.with_extension("units");
-    let mut noted: BTreeMap<String, Duration> =
-        std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let mut noted: BTreeMap<String, Duration> = std::fs::read(&file)
+        .ok()
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+        .unwrap_or_default();
     let mut restarts = Restarts::new(settings.restart_units);
-    restarts.add(BlockedUnits { lost_at: Duration::ZERO, units: noted.clone() });
+    restarts.add(BlockedUnits {
+        lost_at: Duration::ZERO,
+        units: noted.clone(),
+    });
     loop {
         restarts.add(blocklist.take_blocked_units());
         if restarts.is_busy() || !noted.is_empty() {
@@ -112,13 +136,17 @@ pub(crate) async fn restart_blocked(settings: Settings, blocklist: Arc<MountBloc
             let step = tokio::task::spawn_blocking(move || {
                 let mut note = |units: BTreeMap<String, Duration>| {
                     if units != noted
-                        && serde_json::to_vec(&units).is_ok_and(|text| write_atomically(&file, &text, 0o600).is_ok())
+                        && serde_json::to_vec(&units)
+                            .is_ok_and(|text| write_atomically(&file, &text, 0o600).is_ok())
                     {
                         noted = units;
                     }
                 };
                 note(restarts.unfinished());
-                restarts.step(&Machine, now()).into_iter().for_each(|(bad, text)| events.add(Kind::Daemon, bad, text));
+                restarts
+                    .step(&Machine, now())
+                    .into_iter()
+                    .for_each(|(bad, text)| events.add(Kind::Daemon, bad, text));
                 note(restarts.unfinished());
                 (restarts, noted)
             });
@@ -135,9 +163,24 @@ mod tests {
 
     #[test]
     fn only_systemd_names_a_unit() {
-        assert_eq!(unit_of("/system.slice/system-pg.slice/pg@15-main.service"), Some("pg@15-main.service"));
-        assert_eq!(unit_of("/user.slice/user-5.slice/user@5.service/app.slice/nginx.service"), Some("user@5.service"));
+        assert_eq!(
+            unit_of("/system.slice/system-pg.slice/pg@15-main.service"),
+            Some("pg@15-main.service")
+        );
+        assert_eq!(
+            unit_of("/user.slice/user-5.slice/user@5.service/app.slice/nginx.service"),
+            Some("user@5.service")
+        );
         assert_eq!(unit_of("/system.slice/_cpu.service"), Some("cpu.service"));
-        assert_eq!(["/docker/a.service", "/system.slice", "/*.service", "/a\nb.service"].map(unit_of), [None; 4]);
+        assert_eq!(
+            [
+                "/docker/a.service",
+                "/system.slice",
+                "/*.service",
+                "/a\nb.service"
+            ]
+            .map(unit_of),
+            [None; 4]
+        );
     }
 }

@@ -1,8 +1,10 @@
 //! Takes each blocked unit from its kill to its start.
 //!
 //! Invariants:
-//! - A unit gets SIGKILL and no orderly stop, in which a database would write a checkpoint from old pages.
-//! - A unit starts only after its own processes are gone. It also waits for the other killed units, which may share its files.
+//! - A unit gets SIGKILL and no orderly stop, in which a database would write a checkpoint from old
+//!   pages.
+//! - A unit starts only after its own processes are gone. It also waits for the other killed units,
+//!   which may share its files.
 //! - A unit restarts at most once for each loss, and at most [`RESTARTS_MAX`] times in [`WINDOW`].
 //! - A unit that an administrator has stopped stays stopped.
 
@@ -14,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-/// A kill can drop mapped pages, which is a loss too. So one restart for each loss could still be a loop.
+/// A kill can drop mapped pages, which is a loss too. So one restart for each loss could still be a
+/// loop.
 const RESTARTS_MAX: usize = 5;
 const WINDOW: Duration = Duration::from_secs(600);
 /// How long a unit waits for the end of other units.
@@ -49,7 +52,8 @@ pub(super) struct Restarts {
     patterns: Vec<UnitPattern>,
     /// See [`BlockedUnits::lost_at`].
     lost_at: Duration,
-    /// Each unit with its stage, and the time at which that began. The first stage begins with the loss.
+    /// Each unit with its stage, and the time at which that began. The first stage begins with the
+    /// loss.
     stages: BTreeMap<String, (Stage, Duration)>,
     /// The units that are decided until the next loss.
     decided: BTreeSet<String>,
@@ -59,7 +63,9 @@ pub(super) struct Restarts {
 }
 
 fn has_started_after(unit: &Properties, time: Duration) -> bool {
-    unit.get("InactiveExitTimestampMonotonic").parse().is_ok_and(|micros| Duration::from_micros(micros) > time)
+    unit.get("InactiveExitTimestampMonotonic")
+        .parse()
+        .is_ok_and(|micros| Duration::from_micros(micros) > time)
 }
 
 impl Restarts {
@@ -81,8 +87,10 @@ impl Restarts {
         for (name, at) in units {
             let is_named = self.patterns.iter().any(|pattern| pattern.matches(&name));
             let is_open = self.decided.len() < UNITS_MAX && !self.decided.contains(&name);
-            let is_news =
-                self.stages.get(&name).is_none_or(|(stage, since)| at > *since && !matches!(stage, Stage::Ending { .. }));
+            let is_news = self
+                .stages
+                .get(&name)
+                .is_none_or(|(stage, since)| at > *since && !matches!(stage, Stage::Ending { .. }));
             if is_named && is_open && is_news {
                 self.stages.insert(name, (Stage::Seen, at));
             }
@@ -95,47 +103,78 @@ impl Restarts {
 
     /// The units that the next daemon would have to look at, as [`BlockedUnits::units`].
     pub(super) fn unfinished(&self) -> BTreeMap<String, Duration> {
-        let unfinished = self.stages.iter().filter(|(_, (stage, _))| !matches!(stage, Stage::Starting));
-        unfinished.map(|(name, (_, since))| (name.clone(), *since)).collect()
+        let unfinished = self
+            .stages
+            .iter()
+            .filter(|(_, (stage, _))| !matches!(stage, Stage::Starting));
+        unfinished
+            .map(|(name, (_, since))| (name.clone(), *since))
+            .collect()
     }
 
     pub(super) fn step(&mut self, systemd: &dyn Systemd, now: Duration) -> News {
-        self.recent.retain(|(_, at)| now.saturating_sub(*at) < WINDOW);
+        self.recent
+            .retain(|(_, at)| now.saturating_sub(*at) < WINDOW);
         let (mut doomed, mut ended) = (Vec::new(), Vec::new());
         let mut are_all_gone = true;
         for (name, (stage, since)) in self.stages.clone() {
             // A systemd that is busy answers in a later step.
-            let Ok(unit) = systemd.show(&name) else { continue };
+            let Ok(unit) = systemd.show(&name) else {
+                continue;
+            };
             let (state, has_job) = (unit.get("ActiveState"), !unit.get("Job").is_empty());
             let is_late = now.saturating_sub(since) >= OTHERS_TIME_MAX;
             match stage {
                 // The job may be a stop.
                 Stage::Seen if has_job && state != "activating" => {}
-                Stage::Seen => doomed.extend(self.decide(systemd, &name, &unit, since, now).map(|group| (name, group))),
+                Stage::Seen => doomed.extend(
+                    self.decide(systemd, &name, &unit, since, now)
+                        .map(|group| (name, group)),
+                ),
                 // The unit's own `Restart=` has waited for the old processes too.
-                Stage::Ending { run, .. } if run != unit.get("InvocationID") => ended.push((name, is_late)),
-                Stage::Ending { group: Some(group), .. } if !systemd.is_empty(&group) => are_all_gone = false,
-                Stage::Ending { .. } if matches!(state, "inactive" | "failed") && !has_job => ended.push((name, is_late)),
-                Stage::Ending { .. } if state == "active" && is_late => drop(self.stages.remove(&name)),
+                Stage::Ending { run, .. } if run != unit.get("InvocationID") => {
+                    ended.push((name, is_late))
+                }
+                Stage::Ending {
+                    group: Some(group), ..
+                } if !systemd.is_empty(&group) => are_all_gone = false,
+                Stage::Ending { .. } if matches!(state, "inactive" | "failed") && !has_job => {
+                    ended.push((name, is_late))
+                }
+                Stage::Ending { .. } if state == "active" && is_late => {
+                    drop(self.stages.remove(&name))
+                }
                 Stage::Starting if !has_job && matches!(state, "active" | "reloading") => {
                     self.finish(&name, false, format!("pulsard has restarted {name}"));
                 }
                 Stage::Starting if !has_job => {
-                    self.finish(&name, true, format!("{name} does not run after its restart; see 'journalctl -u {name}'"));
+                    self.finish(
+                        &name,
+                        true,
+                        format!(
+                            "{name} does not run after its restart; see 'journalctl -u {name}'"
+                        ),
+                    );
                 }
                 Stage::Ending { .. } | Stage::Starting => {}
             }
         }
-        // The kills follow each other at once, because the end of one unit can make another one stop in order.
+        // The kills follow each other at once, because the end of one unit can make another one
+        // stop in order.
         for (name, group) in &doomed {
             if let Err(error) = systemd.kill(group) {
                 self.finish(name, true, format!("cannot kill {name}: {error}"));
             }
         }
-        for (name, _) in ended.into_iter().filter(|(_, is_late)| are_all_gone && doomed.is_empty() || *is_late) {
+        for (name, _) in ended
+            .into_iter()
+            .filter(|(_, is_late)| are_all_gone && doomed.is_empty() || *is_late)
+        {
             match systemd.start(&name) {
                 Ok(()) => drop(self.stages.insert(name, (Stage::Starting, now))),
-                Err(error) => self.finish(&name, true, format!("cannot start {name} again: {error}")),
+                Err(error) => {
+                    self.finish(&name, true, format!("cannot start {name} again: {error}"))
+                }
             }
         }
         std::mem::take(&mut self.news)
@@ -156,34 +195,66 @@ impl Restarts {
         now: Duration,
     ) -> Option<String> {
         let state = unit.get("ActiveState");
-        if has_started_after(unit, lost_at) && matches!(state, "active" | "activating" | "reloading") {
+        if has_started_after(unit, lost_at)
+            && matches!(state, "active" | "activating" | "reloading")
+        {
             // systemd or an administrator was quicker.
             self.stages.remove(name);
             return None;
         }
         self.decided.insert(name.to_owned());
-        let is_frequent = self.recent.iter().filter(|(recent, _)| recent == name).count() >= RESTARTS_MAX;
+        let is_frequent = self
+            .recent
+            .iter()
+            .filter(|(recent, _)| recent == name)
+            .count()
+            >= RESTARTS_MAX;
         let why = objection(unit)
             .or((state == "inactive").then_some("it was stopped, or has ended without a failure"))
             .or(is_frequent.then_some("it has restarted too often in the last ten minutes"));
         if let Some(why) = why {
-            self.finish(name, true, format!("a loss has barred {name}, but pulsard does not restart it: {why}"));
+            self.finish(
+                name,
+                true,
+                format!("a loss has barred {name}, but pulsard does not restart it: {why}"),
+            );
             return None;
         }
-        self.news.push((true, format!("a loss has barred {name}, so pulsard kills it and starts it again")));
+        self.news.push((
+            true,
+            format!("a loss has barred {name}, so pulsard kills it and starts it again"),
+        ));
         self.recent.push((name.to_owned(), now));
-        let ending = |unit: &Properties, group| (Stage::Ending { run: unit.get("InvocationID").to_owned(), group }, now);
+        let ending = |unit: &Properties, group| {
+            (
+                Stage::Ending {
+                    run: unit.get("InvocationID").to_owned(),
+                    group,
+                },
+                now,
+            )
+        };
         // systemd stops these when the unit ends, and would not start them again.
-        for bound in unit.get("BoundBy").split_whitespace().filter(|bound| bound.ends_with(".service")) {
-            if let Some(other) =
-                systemd.show(bound).ok().filter(|other| other.get("ActiveState") == "active" && !other.has_supervisor())
+        for bound in unit
+            .get("BoundBy")
+            .split_whitespace()
+            .filter(|bound| bound.ends_with(".service"))
+        {
+            if let Some(other) = systemd
+                .show(bound)
+                .ok()
+                .filter(|other| other.get("ActiveState") == "active" && !other.has_supervisor())
             {
-                self.stages.entry(bound.to_owned()).or_insert(ending(&other, None));
+                self.stages
+                    .entry(bound.to_owned())
+                    .or_insert(ending(&other, None));
             }
         }
         // A unit that has failed has no group any more.
-        let group = Some(unit.get("ControlGroup").to_owned()).filter(|group| unit_of(group) == Some(name));
-        self.stages.insert(name.to_owned(), ending(unit, group.clone()));
+        let group =
+            Some(unit.get("ControlGroup").to_owned()).filter(|group| unit_of(group) == Some(name));
+        self.stages
+            .insert(name.to_owned(), ending(unit, group.clone()));
         group
     }
 }

@@ -29,7 +29,8 @@ const END_TIME_MAX: Duration = Duration::from_secs(5);
 pub struct Driver {
     /// The directory with its process id, its records and its mounts.
     pub run_dir: PathBuf,
-    /// The daemon's copy of the cluster's settings. With it, the driver starts before the cluster does.
+    /// The daemon's copy of the cluster's settings. With it, the driver starts before the cluster
+    /// does.
     pub settings: PathBuf,
     /// Whether the node is the machine's own one, and not part of a local cluster.
     pub owns_machine: bool,
@@ -74,11 +75,13 @@ impl Driver {
 
     /// Whether the node has binds that the driver mends after a stop.
     pub fn has_binds(&self) -> bool {
-        std::fs::read_dir(self.run_dir.join("binds")).is_ok_and(|mut records| records.next().is_some())
+        std::fs::read_dir(self.run_dir.join("binds"))
+            .is_ok_and(|mut records| records.next().is_some())
     }
 
-    /// Returns a function that tells whether the driver mends a mount, which may lie in the daemon's namespace. The driver mends all
-    /// that shows a container's volume, and the mounts of `FS:/PATH` themselves.
+    /// Returns a function that tells whether the driver mends a mount, which may lie in the
+    /// daemon's namespace. The driver mends all that shows a container's volume, and the mounts of
+    /// `FS:/PATH` themselves.
     pub(crate) fn tells_own_binds(&self) -> impl Fn(&Mounted, bool) -> bool + use<> {
         let read = || {
             let mut records = Vec::<BindRecord>::new();
@@ -92,27 +95,42 @@ impl Driver {
         };
         let records = read();
         move |mount, is_here| match &records {
-            Ok(records) => records.iter().any(|BindRecord { client, bind, device, root }| {
-                let shows = mount.device == Device(device.0, device.1) && mount.root.starts_with(root);
-                shows && (client != "mount" || is_here && mount.dir == bind.target)
-            }),
+            Ok(records) => records.iter().any(
+                |BindRecord {
+                     client,
+                     bind,
+                     device,
+                     root,
+                 }| {
+                    let shows =
+                        mount.device == Device(device.0, device.1) && mount.root.starts_with(root);
+                    shows && (client != "mount" || is_here && mount.dir == bind.target)
+                },
+            ),
             Err(e) => e.kind() != ErrorKind::NotFound,
         }
     }
 
     /// Kills it. It keeps nothing in its memory that its successor needs.
     pub fn end(&self) -> Outcome<()> {
-        let Some(process) = self.process() else { return Ok(()) };
+        let Some(process) = self.process() else {
+            return Ok(());
+        };
         process.signal(Signal::SIGKILL)?;
         if !process.wait_gone(END_TIME_MAX) {
-            bail!("the driver of the volumes (process {}) survives SIGKILL; see 'dmesg'", process.pid);
+            bail!(
+                "the driver of the volumes (process {}) survives SIGKILL; see 'dmesg'",
+                process.pid
+            );
         }
         Ok(())
     }
 
     /// Whether systemd starts it.
     pub(super) fn has_unit(config: &Path) -> bool {
-        crate::life::is_started_by_systemd() && config == Path::new(CONFIG_FILE) && systemctl(&["cat", UNIT]).is_ok()
+        crate::life::is_started_by_systemd()
+            && config == Path::new(CONFIG_FILE)
+            && systemctl(&["cat", UNIT]).is_ok()
     }
 
     /// Lets systemd start it at each boot, before the containers, or no longer.
@@ -121,7 +139,9 @@ impl Driver {
             return Ok(());
         }
         let verb = if starts { "enable" } else { "disable" };
-        systemctl(&[verb, "--quiet", UNIT]).map(drop).context(|| format!("cannot {verb} {UNIT}"))
+        systemctl(&[verb, "--quiet", UNIT])
+            .map(drop)
+            .context(|| format!("cannot {verb} {UNIT}"))
     }
 
     /// Starts it, in the place of one that runs.
@@ -129,20 +149,36 @@ impl Driver {
         let what = || "cannot start it".to_owned();
         if has_unit {
             // A driver from before the unit would keep the new one out.
-            let groups = self.process().and_then(|process| linux::procfs::read(process.pid.cast_unsigned(), "cgroup"));
+            let groups = self
+                .process()
+                .and_then(|process| linux::procfs::read(process.pid.cast_unsigned(), "cgroup"));
             if groups.is_some_and(|groups| !String::from_utf8_lossy(&groups).contains(UNIT)) {
                 self.end()?;
             }
             // This mode cancels no stop that a shutdown has queued.
-            return systemctl(&["restart", "--no-block", "--job-mode=fail", UNIT]).map(drop).context(what);
+            return systemctl(&["restart", "--no-block", "--job-mode=fail", UNIT])
+                .map(drop)
+                .context(what);
         }
         self.end()?;
-        let log = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log);
+        let log = std::fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&self.log);
         // This path leads to the running program, even if an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("pulsar").arg("--config").arg(std::path::absolute(config).context(what)?);
-        command.args(["volume", "serve", "--detach"]).env_remove("NOTIFY_SOCKET");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.map_or_else(|_| Stdio::null(), Stdio::from));
+        command
+            .arg0("pulsar")
+            .arg("--config")
+            .arg(std::path::absolute(config).context(what)?);
+        command
+            .args(["volume", "serve", "--detach"])
+            .env_remove("NOTIFY_SOCKET");
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log.map_or_else(|_| Stdio::null(), Stdio::from));
         command.status().map(drop).context(what)
     }
 }

@@ -1,4 +1,5 @@
-//! The daemon's part in volumes: the settings that all nodes share, the driver's process, and the reports.
+//! The daemon's part in volumes: the settings that all nodes share, the driver's process, and the
+//! reports.
 //!
 //! Invariants:
 //! - A cluster that has enabled nothing runs no driver, and writes nothing for one.
@@ -19,7 +20,9 @@ use node::failure::{Context, Outcome, bail};
 use node::report::answer::{Answer, FsSetting};
 use node::report::events::Kind;
 use node::report::names::show_name;
-use node::report::volumes::{DriverReport, DriverStatus, FS_KEY, FS_NAME, Secret, VolumeAnswer, VolumeOrder, VolumeStatus};
+use node::report::volumes::{
+    DriverReport, DriverStatus, FS_KEY, FS_NAME, Secret, VolumeAnswer, VolumeOrder, VolumeStatus,
+};
 use node::{Answers, in_full};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -61,7 +64,11 @@ struct State {
 
 /// The settings that enable a part of the driver.
 fn parts(settings: &Shared) -> Shared {
-    settings.iter().filter(|(key, _)| !key.starts_with(FS_KEY)).map(|(key, value)| (key.clone(), value.clone())).collect()
+    settings
+        .iter()
+        .filter(|(key, _)| !key.starts_with(FS_KEY))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 fn report_key(node: NodeId) -> String {
@@ -71,46 +78,90 @@ fn report_key(node: NodeId) -> String {
 impl Volumes {
     pub(crate) fn new(settings: &Settings) -> Volumes {
         let driver = Driver::of(settings);
-        let copy = std::fs::read(&driver.settings).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let (settings, report, heard) = (copy.unwrap_or_default(), DriverReport::default(), Instant::now());
-        Volumes { driver, state: Mutex::new(State { settings, report, heard, failures: [None, None], others: BTreeMap::new() }) }
+        let copy = std::fs::read(&driver.settings)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let (settings, report, heard) = (
+            copy.unwrap_or_default(),
+            DriverReport::default(),
+            Instant::now(),
+        );
+        Volumes {
+            driver,
+            state: Mutex::new(State {
+                settings,
+                report,
+                heard,
+                failures: [None, None],
+                others: BTreeMap::new(),
+            }),
+        }
     }
 
     fn is_enabled(&self) -> bool {
-        self.state.lock().settings.keys().any(|key| !key.starts_with(FS_KEY))
+        self.state
+            .lock()
+            .settings
+            .keys()
+            .any(|key| !key.starts_with(FS_KEY))
     }
 
     fn own_report(&self) -> DriverReport {
         let (is_enabled, state) = (self.is_enabled(), self.state.lock());
         match (&state.failures, state.heard.elapsed() < SILENCE_MAX) {
-            ([_, Some(why)], _) => DriverReport { absence: Some(why.clone()), ..state.report.clone() },
+            ([_, Some(why)], _) => DriverReport {
+                absence: Some(why.clone()),
+                ..state.report.clone()
+            },
             (_, true) => state.report.clone(),
             ([why, _], false) => {
-                let absence = is_enabled.then(|| why.clone().unwrap_or_else(|| "it has ended, or does not answer".into()));
-                DriverReport { absence, ..DriverReport::default() }
+                let absence = is_enabled.then(|| {
+                    why.clone()
+                        .unwrap_or_else(|| "it has ended, or does not answer".into())
+                });
+                DriverReport {
+                    absence,
+                    ..DriverReport::default()
+                }
             }
         }
     }
 
     /// Leaves the settings of the parts for the driver.
     fn save(&self, parts: &Shared) -> Outcome<()> {
-        let (file, what) = (&self.driver.settings, || format!("cannot write {}", self.driver.settings.display()));
+        let (file, what) = (&self.driver.settings, || {
+            format!("cannot write {}", self.driver.settings.display())
+        });
         match std::fs::read(file) {
             Err(_) if parts.is_empty() => Ok(()),
             Ok(_) if parts.is_empty() => std::fs::remove_file(file).context(what),
-            Ok(old) if serde_json::from_slice::<Shared>(&old).is_ok_and(|old| old == *parts) => Ok(()),
-            _ => write_atomically(file, &serde_json::to_vec(parts).context(what)?, 0o600).context(what),
+            Ok(old) if serde_json::from_slice::<Shared>(&old).is_ok_and(|old| old == *parts) => {
+                Ok(())
+            }
+            _ => write_atomically(file, &serde_json::to_vec(parts).context(what)?, 0o600)
+                .context(what),
         }
     }
 }
 
 impl Commands {
     async fn volume_settings(&self) -> Outcome<Shared> {
-        Ok(Box::pin(self.services.shared(SETTINGS)).await?.unwrap_or_default())
+        Ok(Box::pin(self.services.shared(SETTINGS))
+            .await?
+            .unwrap_or_default())
     }
 
-    pub(crate) async fn order_volumes(self: &Arc<Self>, order: VolumeOrder, answers: &Answers) -> Outcome<Answer> {
-        let exists = |name: &str| self.node.config().fs_named(name).is_some_and(|(_, fs)| fs.formatted);
+    pub(crate) async fn order_volumes(
+        self: &Arc<Self>,
+        order: VolumeOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
+        let exists = |name: &str| {
+            self.node
+                .config()
+                .fs_named(name)
+                .is_some_and(|(_, fs)| fs.formatted)
+        };
         match &order {
             VolumeOrder::Report(_) | VolumeOrder::Event(..) => {}
             VolumeOrder::Exists(name) if exists(name) => {}
@@ -118,40 +169,82 @@ impl Commands {
         }
         let (this, answers) = (self.clone(), answers.clone());
         match order {
-            VolumeOrder::Settings => return Ok(Answer::Volumes(VolumeAnswer::Settings(Secret(self.volume_settings().await?)))),
-            VolumeOrder::Exists(name) => return Ok(Answer::Volumes(VolumeAnswer::Exists(exists(&name)))),
-            VolumeOrder::Drivers => return Ok(Answer::Volumes(VolumeAnswer::Drivers(self.drivers().await))),
-            VolumeOrder::MakeFilesystem => return in_full(async move { this.make_for_volumes().await }).await.map(Answer::done),
+            VolumeOrder::Settings => {
+                return Ok(Answer::Volumes(VolumeAnswer::Settings(Secret(
+                    self.volume_settings().await?,
+                ))));
+            }
+            VolumeOrder::Exists(name) => {
+                return Ok(Answer::Volumes(VolumeAnswer::Exists(exists(&name))));
+            }
+            VolumeOrder::Drivers => {
+                return Ok(Answer::Volumes(VolumeAnswer::Drivers(self.drivers().await)));
+            }
+            VolumeOrder::MakeFilesystem => {
+                return in_full(async move { this.make_for_volumes().await })
+                    .await
+                    .map(Answer::done);
+            }
             VolumeOrder::Set(key, Secret(value)) => {
                 self.node.require(Level::TENANCIES).await?;
-                let change =
-                    move |all: &mut Shared| drop(if let Some(value) = value { all.insert(key, value) } else { all.remove(&key) });
-                in_full(async move { this.services.change_shared(SETTINGS, change, &answers).await }).await?;
+                let change = move |all: &mut Shared| {
+                    drop(if let Some(value) = value {
+                        all.insert(key, value)
+                    } else {
+                        all.remove(&key)
+                    })
+                };
+                in_full(async move {
+                    this.services
+                        .change_shared(SETTINGS, change, &answers)
+                        .await
+                })
+                .await?;
             }
             VolumeOrder::Report(mut report) => {
                 report.broken.truncate(BROKEN_MAX);
-                let troubles = report.parts.values_mut().filter_map(|part| part.trouble.as_mut());
-                troubles.chain(&mut report.broken).for_each(|text| *text = show_name(text.as_bytes()));
+                let troubles = report
+                    .parts
+                    .values_mut()
+                    .filter_map(|part| part.trouble.as_mut());
+                troubles
+                    .chain(&mut report.broken)
+                    .for_each(|text| *text = show_name(text.as_bytes()));
                 let mut state = self.volumes.state.lock();
                 (state.report, state.heard) = (report, Instant::now());
             }
-            VolumeOrder::Event(is_bad, text) => self.node.events().add(Kind::Volume, is_bad, show_name(text.as_bytes())),
+            VolumeOrder::Event(is_bad, text) => {
+                self.node
+                    .events()
+                    .add(Kind::Volume, is_bad, show_name(text.as_bytes()))
+            }
         }
         Ok(Answer::done(""))
     }
 
     async fn make_for_volumes(&self) -> Outcome<String> {
         self.node.require(Level::TENANCIES).await?;
-        Ok(match Box::pin(self.services.create_as_safe(FS_NAME)).await? {
-            None => String::new(),
-            Some(1) => format!("created the file system {FS_NAME}, with one copy; 'pulsar fs set {FS_NAME} copies=2' adds one"),
-            Some(copies) => format!("created the file system {FS_NAME}, with {copies} copies"),
-        })
+        Ok(
+            match Box::pin(self.services.create_as_safe(FS_NAME)).await? {
+                None => String::new(),
+                Some(1) => format!(
+                    "created the file system {FS_NAME}, with one copy; 'pulsar fs set {FS_NAME} \
+                     copies=2' adds one"
+                ),
+                Some(copies) => format!("created the file system {FS_NAME}, with {copies} copies"),
+            },
+        )
     }
 
     /// Refuses to take the settings away while they enable something.
     pub(crate) async fn guard_volumes(&self, request: &Request) -> Outcome<()> {
-        let (Request::FsDelete { fs, .. } | Request::FsSet { fs, setting: FsSetting::Name(_), .. }) = request else {
+        let (Request::FsDelete { fs, .. }
+        | Request::FsSet {
+            fs,
+            setting: FsSetting::Name(_),
+            ..
+        }) = request
+        else {
             return Ok(());
         };
         // Settings that no node can read any more must not stay for ever.
@@ -173,19 +266,33 @@ impl Commands {
             if !cluster.lease_valid() || !cluster.view().borrow().member {
                 continue;
             }
-            let Ok(settings) = self.volume_settings().await else { continue };
+            let Ok(settings) = self.volume_settings().await else {
+                continue;
+            };
             if !is_saved || settings != volumes.state.lock().settings {
                 let saved = tokio::task::block_in_place(|| volumes.save(&parts(&settings)));
                 let (was_enabled, mut state) = (volumes.is_enabled(), volumes.state.lock());
-                state.heard = if was_enabled || parts(&settings).is_empty() { state.heard } else { Instant::now() };
+                state.heard = if was_enabled || parts(&settings).is_empty() {
+                    state.heard
+                } else {
+                    Instant::now()
+                };
                 is_saved = saved.is_ok();
-                (state.settings, state.failures[1]) = (settings, saved.err().map(|error| error.message));
+                (state.settings, state.failures[1]) =
+                    (settings, saved.err().map(|error| error.message));
             }
             // The last report of a disabled driver is empty, or the next `enable` would believe it.
             let report = volumes.is_enabled().then(|| volumes.own_report());
             if published != report {
-                let (key, value) = (report_key(cluster.local()), report.clone().unwrap_or_default());
-                if Box::pin(self.services.share_own(&key, &value)).await.is_ok() || report.is_none() {
+                let (key, value) = (
+                    report_key(cluster.local()),
+                    report.clone().unwrap_or_default(),
+                );
+                if Box::pin(self.services.share_own(&key, &value))
+                    .await
+                    .is_ok()
+                    || report.is_none()
+                {
                     published = report;
                 }
             }
@@ -197,7 +304,8 @@ impl Commands {
         let (volumes, driver) = (&self.volumes, &self.volumes.driver);
         // The mounts of fstab need one run after each start of the daemon.
         let mut must_start = driver.has_binds() || driver.process().is_some();
-        let (mut was_enabled, mut has_unit, mut pause, mut next) = (false, None, LOOK, Instant::now());
+        let (mut was_enabled, mut has_unit, mut pause, mut next) =
+            (false, None, LOOK, Instant::now());
         loop {
             let is_enabled = volumes.is_enabled();
             // A driver that still reports after the pause has started well.
@@ -211,7 +319,11 @@ impl Commands {
                     if has_unit && let Err(error) = Driver::set_at_boot(is_enabled) {
                         tracing::warn!("{error}");
                     }
-                    if must_start { driver.start(&self.config, has_unit) } else { Ok(()) }
+                    if must_start {
+                        driver.start(&self.config, has_unit)
+                    } else {
+                        Ok(())
+                    }
                 });
                 must_start &= result.is_err();
                 volumes.state.lock().failures[0] = result.err().map(|error| error.message);
@@ -226,9 +338,17 @@ impl Commands {
     async fn drivers(&self) -> Vec<DriverStatus> {
         let (config, me) = (self.node.config(), self.node.cluster().local());
         let read = async {
-            for (id, _) in config.nodes.iter().filter(|(id, node)| node.up && **id != me) {
+            for (id, _) in config
+                .nodes
+                .iter()
+                .filter(|(id, node)| node.up && **id != me)
+            {
                 if let Ok(report) = Box::pin(self.services.shared(&report_key(*id))).await {
-                    self.volumes.state.lock().others.insert(*id, report.unwrap_or_default());
+                    self.volumes
+                        .state
+                        .lock()
+                        .others
+                        .insert(*id, report.unwrap_or_default());
                 }
             }
         };
@@ -240,7 +360,11 @@ impl Commands {
         config
             .nodes
             .iter()
-            .map(|(id, node)| DriverStatus { node: node.name.clone(), is_up: node.up, report: report(id) })
+            .map(|(id, node)| DriverStatus {
+                node: node.name.clone(),
+                is_up: node.up,
+                report: report(id),
+            })
             .collect()
     }
 
@@ -250,8 +374,15 @@ impl Commands {
             return (Vec::new(), Vec::new());
         }
         let known = self.volumes.state.lock().settings.clone();
-        let has_volumes = |name: &str| name == FS_NAME || known.contains_key(&format!("{FS_KEY}{name}"));
-        let drivers = async { if self.volumes.is_enabled() { self.drivers().await } else { Vec::new() } };
+        let has_volumes =
+            |name: &str| name == FS_NAME || known.contains_key(&format!("{FS_KEY}{name}"));
+        let drivers = async {
+            if self.volumes.is_enabled() {
+                self.drivers().await
+            } else {
+                Vec::new()
+            }
+        };
         tokio::join!(self.quotas.volumes(&self.node, &has_volumes), drivers)
     }
 }

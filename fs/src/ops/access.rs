@@ -1,18 +1,22 @@
 //! Access times, kept as `relatime` does. No reader waits for other nodes because of them.
 //!
-//! A read makes a new access time due if the current one is not later than the last change, or is a day old. The read sets it at
-//! once if this node can get the exclusive token without asking other nodes, and none waits for it. Otherwise the node remembers the
-//! read, and the crate `fuse` sets the time a moment later (`set_access_times`). A reader on another node may set it first, which this
-//! node detects under the shared token. So each change of a file costs each reading node at most one exclusive token.
+//! A read makes a new access time due if the current one is not later than the last change, or is a
+//! day old. The read sets it at once if this node can get the exclusive token without asking other
+//! nodes, and none waits for it. Otherwise the node remembers the read, and the crate `fuse` sets
+//! the time a moment later (`set_access_times`). A reader on another node may set it first, which
+//! this node detects under the shared token. So each change of a file costs each reading node at
+//! most one exclusive token.
 //!
 //! Invariants:
-//! - The new access time is that of the read. It is set only if the inode is still as the read found it. Otherwise it could
-//!   hide a time that a program has set since, or belong to no read at all.
+//! - The new access time is that of the read. It is set only if the inode is still as the read
+//!   found it. Otherwise it could hide a time that a program has set since, or belong to no read at
+//!   all.
 //!
-//! The number of remembered reads is bounded, and they are lost when the node stops. So an access time can be missing, but
-//! is never wrong.
+//! The number of remembered reads is bounded, and they are lost when the node stops. So an access
+//! time can be missing, but is never wrong.
 //!
-//! Excludes: reads that the kernel answers from its page cache, because the daemon does not see them.
+//! Excludes: reads that the kernel answers from its page cache, because the daemon does not see
+//! them.
 
 use super::FileSystem;
 use super::time::next_timestamp;
@@ -80,12 +84,25 @@ pub(crate) struct Access {
 impl Access {
     /// Whether the inode is still as the read found it.
     fn found(&self, inode: &Inode) -> bool {
-        let now = (inode.ino, inode.generation, inode.atime, inode.mtime, inode.ctime);
-        now == (self.ino, self.generation, self.atime, self.mtime, self.ctime)
+        let now = (
+            inode.ino,
+            inode.generation,
+            inode.atime,
+            inode.mtime,
+            inode.ctime,
+        );
+        now == (
+            self.ino,
+            self.generation,
+            self.atime,
+            self.mtime,
+            self.ctime,
+        )
     }
 }
 
-/// The access time that an inode must get after a read at `now`. Returns `None` if the current one is good enough.
+/// The access time that an inode must get after a read at `now`. Returns `None` if the current one
+/// is good enough.
 fn due(policy: AccessPolicy, inode: &Inode, now: Time) -> Option<Time> {
     let changed = inode.mtime.max(inode.ctime);
     let time = next_timestamp(now, changed.max(inode.atime));
@@ -94,7 +111,8 @@ fn due(policy: AccessPolicy, inode: &Inode, now: Time) -> Option<Time> {
         AccessPolicy::Never => false,
         AccessPolicy::Always => is_later_second || inode.atime <= changed,
         AccessPolicy::Relative => {
-            // A change with a time far in the future would be later than any access for a long time.
+            // A change with a time far in the future would be later than any access for a long
+            // time.
             inode.atime <= changed && (time > changed || is_later_second)
                 || now.seconds.saturating_sub(inode.atime.seconds) >= OLD_SECONDS
         }
@@ -105,8 +123,12 @@ fn due(policy: AccessPolicy, inode: &Inode, now: Time) -> Option<Time> {
 impl FileSystem {
     /// Sets when reads on this node change access times.
     pub fn keep_access_times(&self, times: AccessTimes) {
-        self.accesses.policy.store(times.policy as u8, Ordering::Relaxed);
-        self.accesses.not_directories.store(times.not_directories, Ordering::Relaxed);
+        self.accesses
+            .policy
+            .store(times.policy as u8, Ordering::Relaxed);
+        self.accesses
+            .not_directories
+            .store(times.not_directories, Ordering::Relaxed);
     }
 
     fn access_policy(&self, inode: &Inode) -> AccessPolicy {
@@ -120,11 +142,26 @@ impl FileSystem {
         }
     }
 
-    /// Returns the access that a read of this inode makes due, if any. The caller must hold the inode's token.
+    /// Returns the access that a read of this inode makes due, if any. The caller must hold the
+    /// inode's token.
     pub(crate) fn access(&self, inode: &Inode) -> Option<Access> {
         let due = due(self.access_policy(inode), inode, self.now())?;
-        let Inode { ino, generation, atime, mtime, ctime, .. } = *inode;
-        (!self.disk().snapshots().sites.is_read_only()).then_some(Access { ino, generation, atime, mtime, ctime, due })
+        let Inode {
+            ino,
+            generation,
+            atime,
+            mtime,
+            ctime,
+            ..
+        } = *inode;
+        (!self.disk().snapshots().sites.is_read_only()).then_some(Access {
+            ino,
+            generation,
+            atime,
+            mtime,
+            ctime,
+            due,
+        })
     }
 
     /// Sets the access time after a read, now or later. The caller must hold no token of the inode.
@@ -140,7 +177,10 @@ impl FileSystem {
         let ino = access.ino;
         // A read does not wait for space for dirty data.
         let mut admit = pin!(self.disk().admit());
-        let admitted = std::future::poll_fn(|cx| Poll::Ready(matches!(admit.as_mut().poll(cx), Poll::Ready(Ok(()))))).await;
+        let admitted = std::future::poll_fn(|cx| {
+            Poll::Ready(matches!(admit.as_mut().poll(cx), Poll::Ready(Ok(()))))
+        })
+        .await;
         // A node that waits for the token would also have to wait for the flush of this time.
         if admitted
             && let Some(_tokens) = self.disk().try_acquire(&[(ino.object(), Mode::Exclusive)])
@@ -158,13 +198,15 @@ impl FileSystem {
         }
     }
 
-    /// Sets access times for remembered reads, some per call. Returns the inodes whose times changed. The caller must call
-    /// this regularly.
+    /// Sets access times for remembered reads, some per call. Returns the inodes whose times
+    /// changed. The caller must call this regularly.
     pub fn set_access_times(&self) -> BoxFuture<'_, Vec<Ino>> {
         Box::pin(async move {
             let mut changed = Vec::new();
             for _ in 0..BATCH_MAX {
-                let Some((ino, access)) = self.accesses.pending.lock().pop_first() else { break };
+                let Some((ino, access)) = self.accesses.pending.lock().pop_first() else {
+                    break;
+                };
                 match self.set_due(access).await {
                     Ok(true) => changed.push(ino),
                     Ok(false) | Err(FsError::Stale) => {}
@@ -176,17 +218,20 @@ impl FileSystem {
     }
 
     async fn set_due(&self, access: Access) -> Result<bool> {
-        // Another node may have set the time already. Then this one does not disturb others by taking the exclusive token.
+        // Another node may have set the time already. Then this one does not disturb others by
+        // taking the exclusive token.
         if !access.found(&self.inode(access.ino).await?) {
             return Ok(false);
         }
         self.disk().admit().await?;
-        let _tokens = self.tokens(&[(access.ino.object(), Mode::Exclusive)]).await?;
+        let _tokens = self
+            .tokens(&[(access.ino.object(), Mode::Exclusive)])
+            .await?;
         self.set_access_time(access).await
     }
 
-    /// Sets the access time of an inode to that of a read, if the inode is still as the read found it. The caller must hold
-    /// the token exclusively.
+    /// Sets the access time of an inode to that of a read, if the inode is still as the read found
+    /// it. The caller must hold the token exclusively.
     async fn set_access_time(&self, access: Access) -> Result<bool> {
         let mut inode = self.load(Source::disk(self.disk()), access.ino).await?;
         if !access.found(&inode) {
@@ -216,22 +261,41 @@ mod tests {
     fn access_times_follow_relatime_rules() {
         let mut inode = Inode::new(Ino(1), 1, 0o100_644, 0, 0, at(1000));
         let relative = |inode: &Inode, now| due(AccessPolicy::Relative, inode, at(now));
-        assert_eq!(relative(&inode, 1000), Some(Time { seconds: 1000, nanos: 1 }), "as old as the last change");
+        assert_eq!(
+            relative(&inode, 1000),
+            Some(Time {
+                seconds: 1000,
+                nanos: 1
+            }),
+            "as old as the last change"
+        );
         inode.atime = at(1001);
         assert_eq!(relative(&inode, 5000), None);
         inode.ctime = at(1002);
         assert_eq!(relative(&inode, 5000), Some(at(5000)));
         // Another node's clock is ahead. The access must still be later than the change.
         inode.mtime = at(5010);
-        assert_eq!(relative(&inode, 5000), Some(Time { seconds: 5010, nanos: 1 }));
+        assert_eq!(
+            relative(&inode, 5000),
+            Some(Time {
+                seconds: 5010,
+                nanos: 1
+            })
+        );
         inode.atime = at(5011);
         assert_eq!(relative(&inode, 5011 + OLD_SECONDS - 1), None);
-        assert_eq!(relative(&inode, 5011 + OLD_SECONDS), Some(at(5011 + OLD_SECONDS)));
+        assert_eq!(
+            relative(&inode, 5011 + OLD_SECONDS),
+            Some(at(5011 + OLD_SECONDS))
+        );
         // A change time in the far future must not make every read a write.
         inode.mtime = at(9_000_000);
         assert_eq!(relative(&inode, 6000), Some(at(6000)));
         inode.atime = at(6000);
-        assert_eq!((relative(&inode, 6000), relative(&inode, 6001)), (None, Some(at(6001))));
+        assert_eq!(
+            (relative(&inode, 6000), relative(&inode, 6001)),
+            (None, Some(at(6001)))
+        );
         assert_eq!(due(AccessPolicy::Never, &inode, at(7_000_000)), None);
         (inode.mtime, inode.ctime, inode.atime) = (at(1000), at(1000), at(6000));
         assert_eq!(due(AccessPolicy::Always, &inode, at(6001)), Some(at(6001)));
@@ -242,20 +306,42 @@ mod tests {
     async fn a_read_sets_only_its_access_time() {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
-        let link = f.fs.make(&Caller::default(), f.fs.root(), b"l", NewNode::Symlink(b"x"), 0o777).await.unwrap().ino;
-        f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false).await.unwrap();
+        let link =
+            f.fs.make(
+                &Caller::default(),
+                f.fs.root(),
+                b"l",
+                NewNode::Symlink(b"x"),
+                0o777,
+            )
+            .await
+            .unwrap()
+            .ino;
+        f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false)
+            .await
+            .unwrap();
         for ino in [file, link, f.fs.root()] {
             let mut before = f.fs.attributes(ino).await.unwrap();
             for round in 0..2 {
                 match ino {
                     ino if ino == file => drop(f.fs.read(ino, 0, 10).await.unwrap()),
                     ino if ino == link => drop(f.fs.read_link(ino).await.unwrap()),
-                    ino => f.fs.read_directory(ino, 0, &mut |_| true, crate::ops::Detail::Names).await.unwrap(),
+                    ino => {
+                        f.fs.read_directory(ino, 0, &mut |_| true, crate::ops::Detail::Names)
+                            .await
+                            .unwrap()
+                    }
                 }
                 let after = f.fs.attributes(ino).await.unwrap();
                 assert_eq!(after.atime > before.atime, round == 0, "round {round}");
                 assert!(after.atime > after.mtime.max(after.ctime));
-                assert_eq!(crate::Attributes { atime: before.atime, ..after }, before);
+                assert_eq!(
+                    crate::Attributes {
+                        atime: before.atime,
+                        ..after
+                    },
+                    before
+                );
                 before = after;
             }
         }
@@ -265,7 +351,9 @@ mod tests {
     async fn mount_options_decide_access_times() {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
-        f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false).await.unwrap();
+        f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false)
+            .await
+            .unwrap();
         let changes = |times: AccessTimes| {
             f.fs.keep_access_times(times);
             let (fs, root) = (&f.fs, f.fs.root());
@@ -273,12 +361,19 @@ mod tests {
                 let mut seen = [false; 2];
                 for (seen, ino) in seen.iter_mut().zip([file, root]) {
                     // Make every read due.
-                    let long_ago = SetAttributes { atime: Some(SetTime::To(at(1))), ..SetAttributes::default() };
-                    fs.set_attributes(&Caller::default(), ino, long_ago).await.unwrap();
+                    let long_ago = SetAttributes {
+                        atime: Some(SetTime::To(at(1))),
+                        ..SetAttributes::default()
+                    };
+                    fs.set_attributes(&Caller::default(), ino, long_ago)
+                        .await
+                        .unwrap();
                     if ino == file {
                         drop(fs.read(ino, 0, 10).await.unwrap());
                     } else {
-                        fs.read_directory(ino, 0, &mut |_| true, crate::ops::Detail::Names).await.unwrap();
+                        fs.read_directory(ino, 0, &mut |_| true, crate::ops::Detail::Names)
+                            .await
+                            .unwrap();
                     }
                     fs.set_access_times().await;
                     *seen = fs.attributes(ino).await.unwrap().atime != at(1);
@@ -286,9 +381,27 @@ mod tests {
                 seen
             }
         };
-        for (policy, is_set) in [(AccessPolicy::Relative, true), (AccessPolicy::Always, true), (AccessPolicy::Never, false)] {
-            assert_eq!(changes(AccessTimes { policy, not_directories: false }).await, [is_set; 2]);
-            assert_eq!(changes(AccessTimes { policy, not_directories: true }).await, [is_set, false]);
+        for (policy, is_set) in [
+            (AccessPolicy::Relative, true),
+            (AccessPolicy::Always, true),
+            (AccessPolicy::Never, false),
+        ] {
+            assert_eq!(
+                changes(AccessTimes {
+                    policy,
+                    not_directories: false
+                })
+                .await,
+                [is_set; 2]
+            );
+            assert_eq!(
+                changes(AccessTimes {
+                    policy,
+                    not_directories: true
+                })
+                .await,
+                [is_set, false]
+            );
         }
     }
 
@@ -296,7 +409,9 @@ mod tests {
     async fn shared_reads_defer_the_atime_update() {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
-        f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false).await.unwrap();
+        f.fs.write(file, At::Offset(0), Payload::new(0, b"bytes"), false)
+            .await
+            .unwrap();
         let before = f.fs.attributes(file).await.unwrap();
         let shared = f.fs.tokens(&[(file.object(), Mode::Shared)]).await.unwrap();
         f.fs.read(file, 0, 10).await.unwrap();
@@ -311,11 +426,21 @@ mod tests {
         f.fs.read(file, 0, 10).await.unwrap();
         drop(shared);
         let time = Some(SetTime::To(at(1 << 40)));
-        f.fs.set_attributes(&Caller::default(), file, SetAttributes { atime: time, ..SetAttributes::default() }).await.unwrap();
+        f.fs.set_attributes(
+            &Caller::default(),
+            file,
+            SetAttributes {
+                atime: time,
+                ..SetAttributes::default()
+            },
+        )
+        .await
+        .unwrap();
         assert_eq!(f.fs.set_access_times().await, []);
     }
 
-    /// Reads a file while another holder shares its token, so that its access time is set in the background.
+    /// Reads a file while another holder shares its token, so that its access time is set in the
+    /// background.
     async fn read_shared(f: &Fixture, file: Ino) {
         let shared = f.fs.tokens(&[(file.object(), Mode::Shared)]).await.unwrap();
         f.fs.read(file, 0, 10).await.unwrap();
@@ -327,11 +452,17 @@ mod tests {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
         read_shared(&f, file).await;
-        let long_ago = SetAttributes { atime: Some(SetTime::To(at(1))), ..SetAttributes::default() };
-        f.fs.set_attributes(&Caller::default(), file, long_ago).await.unwrap();
+        let long_ago = SetAttributes {
+            atime: Some(SetTime::To(at(1))),
+            ..SetAttributes::default()
+        };
+        f.fs.set_attributes(&Caller::default(), file, long_ago)
+            .await
+            .unwrap();
         assert_eq!(f.fs.set_access_times().await, []);
         assert_eq!(f.fs.attributes(file).await.unwrap().atime, at(1));
-        // A read of the current state counts, even if a read of an earlier state is still remembered.
+        // A read of the current state counts, even if a read of an earlier state is still
+        // remembered.
         read_shared(&f, file).await;
         f.chmod(file, 0o600).await;
         read_shared(&f, file).await;
@@ -346,7 +477,9 @@ mod tests {
         let file = f.file(b"f").await;
         let before = f.fs.attributes(file).await.unwrap();
         read_shared(&f, file).await;
-        f.fs.write(file, At::End, Payload::new(0, b"bytes"), false).await.unwrap();
+        f.fs.write(file, At::End, Payload::new(0, b"bytes"), false)
+            .await
+            .unwrap();
         assert_eq!(f.fs.set_access_times().await, []);
         assert_eq!(f.fs.attributes(file).await.unwrap().atime, before.atime);
         // Without a change, the access time is that of the read, not that of the call that sets it.

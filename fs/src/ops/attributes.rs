@@ -6,7 +6,9 @@ use super::time::next_timestamp;
 use super::{Caller, FileSystem, Locks, xattr};
 use crate::error::{FsError, Result};
 use crate::store::format::Time;
-use crate::store::inode::{APPEND_ONLY, Attributes, FileKind, HAS_CAPABILITY, IMMUTABLE, Ino, Inode};
+use crate::store::inode::{
+    APPEND_ONLY, Attributes, FileKind, HAS_CAPABILITY, IMMUTABLE, Ino, Inode,
+};
 use cluster::BoxFuture;
 use nix::libc;
 use sld::{After, Mode};
@@ -50,10 +52,11 @@ pub struct SetAttributes {
     pub kill: bool,
 }
 
-/// The timestamp of a change. All times that the change sets to now get this one. It is later than the times that it
-/// replaces, since another node's clock may have been ahead.
+/// The timestamp of a change. All times that the change sets to now get this one. It is later than
+/// the times that it replaces, since another node's clock may have been ahead.
 fn time_of_change(now: Time, set: &SetAttributes, inode: &Inode) -> Time {
-    // Compare with each time separately. If a program has set one of them far ahead, it must not move the others.
+    // Compare with each time separately. If a program has set one of them far ahead, it must not
+    // move the others.
     let mut time = next_timestamp(now, inode.ctime);
     if set.mtime == Some(SetTime::Now) || set.atime == Some(SetTime::Now) {
         time = time.max(next_timestamp(now, inode.mtime));
@@ -64,7 +67,8 @@ fn time_of_change(now: Time, set: &SetAttributes, inode: &Inode) -> Time {
     time
 }
 
-/// Decides which parts of a change are permitted. It gets the inode's current attributes while the token is held.
+/// Decides which parts of a change are permitted. It gets the inode's current attributes while the
+/// token is held.
 pub type Permit<'a> = &'a (dyn Fn(&Attributes, SetAttributes) -> Result<SetAttributes> + Sync);
 
 impl SetAttributes {
@@ -74,20 +78,28 @@ impl SetAttributes {
 }
 
 impl FileSystem {
-    /// Changes attributes for a caller that has permission. Also makes the changes that follow from it, such as clearing mode bits.
+    /// Changes attributes for a caller that has permission. Also makes the changes that follow from
+    /// it, such as clearing mode bits.
     ///
     /// # Errors
-    /// `IsDirectory` or `Invalid` if a size is given and the inode is not a regular file; `TooLarge`, `NoSpace`, `Stale`,
-    /// those of the disk.
-    pub fn set_attributes<'a>(&'a self, _caller: &'a Caller, ino: Ino, set: SetAttributes) -> BoxFuture<'a, Result<Attributes>> {
+    /// `IsDirectory` or `Invalid` if a size is given and the inode is not a regular file;
+    /// `TooLarge`, `NoSpace`, `Stale`, those of the disk.
+    pub fn set_attributes<'a>(
+        &'a self,
+        _caller: &'a Caller,
+        ino: Ino,
+        set: SetAttributes,
+    ) -> BoxFuture<'a, Result<Attributes>> {
         self.set_attributes_with(ino, set, Terms::NONE, &|_, set| Ok(set))
     }
 
-    /// Changes attributes under the given terms, as far as `permit` allows. The kernel has checked permissions as well, but
-    /// perhaps against outdated attributes. A change of the size needs no permit, since the file is open for writing.
+    /// Changes attributes under the given terms, as far as `permit` allows. The kernel has checked
+    /// permissions as well, but perhaps against outdated attributes. A change of the size needs no
+    /// permit, since the file is open for writing.
     ///
     /// # Errors
-    /// Those of `permit`; `Disk(Lost)` if the terms do not allow it, or no longer; and those of `set_attributes`.
+    /// Those of `permit`; `Disk(Lost)` if the terms do not allow it, or no longer; and those of
+    /// `set_attributes`.
     pub fn set_attributes_with<'a>(
         &'a self,
         ino: Ino,
@@ -97,19 +109,37 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
             let parts = Parts::new(self.disk(), ino, terms);
-            let terms = Terms { allowed: &|| parts.allowed(), ..terms };
+            let terms = Terms {
+                allowed: &|| parts.allowed(),
+                ..terms
+            };
             if let Some(size) = set.size {
-                let terms = if set.kill { Terms { kill: true, is_privileged: &|| false, ..terms } } else { terms };
+                let terms = if set.kill {
+                    Terms {
+                        kill: true,
+                        is_privileged: &|| false,
+                        ..terms
+                    }
+                } else {
+                    terms
+                };
                 self.truncate_with(ino, size, terms).await?;
                 parts.done();
             }
             let is_sized = set.size.is_some();
             let truncated_program = is_sized && self.inode(ino).await?.flags & HAS_CAPABILITY != 0;
-            let set = SetAttributes { size: None, kill: set.kill && set.size.is_none(), ..set };
+            let set = SetAttributes {
+                size: None,
+                kill: set.kill && set.size.is_none(),
+                ..set
+            };
             if is_sized && set.is_empty() && !truncated_program {
                 return self.attributes(ino).await;
             }
-            self.again_if(terms.allowed, || self.try_set_attributes(ino, set, truncated_program, terms, permit)).await
+            self.again_if(terms.allowed, || {
+                self.try_set_attributes(ino, set, truncated_program, terms, permit)
+            })
+            .await
         })
     }
 
@@ -131,8 +161,17 @@ impl FileSystem {
         }
         let set = permit(&inode.attributes(), set)?;
         // Linux lets `touch` pass on a file that may only grow.
-        let is_touch = set == SetAttributes { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttributes::default() };
-        inode.refuse_if(if is_touch { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
+        let is_touch = set
+            == SetAttributes {
+                atime: Some(SetTime::Now),
+                mtime: Some(SetTime::Now),
+                ..SetAttributes::default()
+            };
+        inode.refuse_if(if is_touch {
+            IMMUTABLE
+        } else {
+            IMMUTABLE | APPEND_ONLY
+        })?;
         let kind = inode.kind();
         let mut changed = Vec::new();
         // An empty change counts as a `chown` to the current owner.
@@ -160,7 +199,10 @@ impl FileSystem {
         inode.mtime = set.mtime.map_or(inode.mtime, |to| to.at(time));
         inode.ctime = set.ctime.unwrap_or(time);
         let attributes = inode.attributes();
-        let after: Vec<After> = changed.iter().flat_map(|changed| changed.after.iter().copied()).collect();
+        let after: Vec<After> = changed
+            .iter()
+            .flat_map(|changed| changed.after.iter().copied())
+            .collect();
         let written = inode.write(&mut work.tx, &after);
         for changed in changed {
             changed.free(&mut work.tx, inode, written);
@@ -183,38 +225,80 @@ mod tests {
     async fn setting_now_never_moves_times_back() {
         let f = fixture(&[1000]).await;
         let file = f.file(b"f").await;
-        let touch = SetAttributes { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttributes::default() };
+        let touch = SetAttributes {
+            atime: Some(SetTime::Now),
+            mtime: Some(SetTime::Now),
+            ..SetAttributes::default()
+        };
         let now = f.fs.now().seconds;
         // The current times come from this clock, or from clocks that are ahead of it.
-        for (atime, mtime, ctime) in [(1, 1, 1), (now, now, now + 20), (now, now + 30, now), (now + 40, now + 20, now)] {
+        for (atime, mtime, ctime) in [
+            (1, 1, 1),
+            (now, now, now + 20),
+            (now, now + 30, now),
+            (now + 40, now + 20, now),
+        ] {
             let before = SetAttributes {
                 atime: Some(SetTime::To(at(atime))),
                 mtime: Some(SetTime::To(at(mtime))),
                 ctime: Some(at(ctime)),
                 ..SetAttributes::default()
             };
-            f.fs.set_attributes(&Caller::default(), file, before).await.unwrap();
-            let after = f.fs.set_attributes(&Caller::default(), file, touch).await.unwrap();
+            f.fs.set_attributes(&Caller::default(), file, before)
+                .await
+                .unwrap();
+            let after =
+                f.fs.set_attributes(&Caller::default(), file, touch)
+                    .await
+                    .unwrap();
             assert_eq!((after.atime, after.mtime), (after.ctime, after.ctime));
             assert!(after.ctime > at(atime.max(mtime).max(ctime)), "{after:?}");
-            // Only times that are set count. An access time ahead of the clock does not move the time of a mode change ahead.
-            f.fs.set_attributes(&Caller::default(), file, before).await.unwrap();
-            let change = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
-            let after = f.fs.set_attributes(&Caller::default(), file, change).await.unwrap();
+            // Only times that are set count. An access time ahead of the clock does not move the
+            // time of a mode change ahead.
+            f.fs.set_attributes(&Caller::default(), file, before)
+                .await
+                .unwrap();
+            let change = SetAttributes {
+                mode: Some(0o600),
+                ..SetAttributes::default()
+            };
+            let after =
+                f.fs.set_attributes(&Caller::default(), file, change)
+                    .await
+                    .unwrap();
             assert_eq!((after.atime, after.mtime), (at(atime), at(mtime)));
             assert!(after.ctime > at(ctime) && after.ctime < at(now.max(ctime) + 1));
         }
-        // A time too far ahead for any clock is ignored, even if another time lies between it and now.
-        let ahead =
-            SetAttributes { mtime: Some(SetTime::To(at(now + 100))), ctime: Some(at(now + 50)), ..SetAttributes::default() };
-        f.fs.set_attributes(&Caller::default(), file, ahead).await.unwrap();
-        let after = f.fs.set_attributes(&Caller::default(), file, touch).await.unwrap();
+        // A time too far ahead for any clock is ignored, even if another time lies between it and
+        // now.
+        let ahead = SetAttributes {
+            mtime: Some(SetTime::To(at(now + 100))),
+            ctime: Some(at(now + 50)),
+            ..SetAttributes::default()
+        };
+        f.fs.set_attributes(&Caller::default(), file, ahead)
+            .await
+            .unwrap();
+        let after =
+            f.fs.set_attributes(&Caller::default(), file, touch)
+                .await
+                .unwrap();
         assert!(after.ctime > at(now + 50) && after.ctime < at(now + 60));
         // A time far ahead was set by a program, so the change gets the current time.
-        let ahead =
-            SetAttributes { mtime: Some(SetTime::To(at(now + 7200))), ctime: Some(at(now + 1)), ..SetAttributes::default() };
-        f.fs.set_attributes(&Caller::default(), file, ahead).await.unwrap();
-        let after = f.fs.set_attributes(&Caller::default(), file, touch).await.unwrap();
-        assert!(after.mtime == after.ctime && after.ctime > at(now + 1) && after.ctime < at(now + 7200));
+        let ahead = SetAttributes {
+            mtime: Some(SetTime::To(at(now + 7200))),
+            ctime: Some(at(now + 1)),
+            ..SetAttributes::default()
+        };
+        f.fs.set_attributes(&Caller::default(), file, ahead)
+            .await
+            .unwrap();
+        let after =
+            f.fs.set_attributes(&Caller::default(), file, touch)
+                .await
+                .unwrap();
+        assert!(
+            after.mtime == after.ctime && after.ctime > at(now + 1) && after.ctime < at(now + 7200)
+        );
     }
 }

@@ -1,17 +1,20 @@
 //! File data: read, write, append, truncate, allocate, punch, seek, copy.
 //!
-//! A small file lives in its inode, a larger one in blocks that its tree leads to (`extent`). A call runs one operation per
-//! megabyte. Each operation writes the data first, then the tree, then the inode with the new size and times. It frees blocks last.
+//! A small file lives in its inode, a larger one in blocks that its tree leads to (`extent`). A
+//! call runs one operation per megabyte. Each operation writes the data first, then the tree, then
+//! the inode with the new size and times. It frees blocks last.
 //!
 //! Invariants:
-//! - Inline data is never longer than the file, and such a file fits in the inode's body. Bytes that the inline data lacks
-//!   are zeros.
-//! - Bytes beyond the end in the last block can be old. An operation that makes the file grow zeroes them first.
+//! - Inline data is never longer than the file, and such a file fits in the inode's body. Bytes
+//!   that the inline data lacks are zeros.
+//! - Bytes beyond the end in the last block can be old. An operation that makes the file grow
+//!   zeroes them first.
 //! - One operation never removes more than `FREE_MAX` blocks from a file.
 //! - An operation holds no token while it waits for space for dirty data.
 //!
-//! Excludes: where blocks are (`extent`), blocks beyond the end (`beyond`), data that goes before its operation (`early`),
-//! attributes other than size and times, access checks (the kernel makes them).
+//! Excludes: where blocks are (`extent`), blocks beyond the end (`beyond`), data that goes before
+//! its operation (`early`), attributes other than size and times, access checks (the kernel makes
+//! them).
 
 mod beyond;
 mod copy;
@@ -48,12 +51,14 @@ pub type IsInGroup<'a> = &'a (dyn Fn(u32) -> bool + Sync);
 /// Returns whether an operation may still change the file.
 pub type Allowed<'a> = &'a (dyn Fn() -> bool + Sync);
 
-/// Terms for a change of a file's data. The operation evaluates them when it makes the change, while it holds the file's token.
+/// Terms for a change of a file's data. The operation evaluates them when it makes the change,
+/// while it holds the file's token.
 #[derive(Clone, Copy)]
 pub struct Terms<'a> {
     /// Clears set-user-id and set-group-id, as a change by an ordinary user does.
     pub kill: bool,
-    /// Decides whether the caller may keep both bits after all. The operation asks only if the file has one.
+    /// Decides whether the caller may keep both bits after all. The operation asks only if the file
+    /// has one.
     pub is_privileged: Allowed<'a>,
     /// Decides whether a file that its group cannot execute then keeps set-group-id.
     pub is_in_group: IsInGroup<'a>,
@@ -63,17 +68,26 @@ pub struct Terms<'a> {
 
 impl Terms<'static> {
     /// Always allows the change, and clears nothing.
-    pub const NONE: Terms<'static> = Terms { kill: false, is_privileged: &|| false, is_in_group: &|_| true, allowed: &|| true };
+    pub const NONE: Terms<'static> = Terms {
+        kill: false,
+        is_privileged: &|| false,
+        is_in_group: &|_| true,
+        allowed: &|| true,
+    };
 }
 
 impl Terms<'_> {
     fn clear_set_ids(&self, inode: &mut Inode) {
-        if self.kill && inode.mode & (nix::libc::S_ISUID | nix::libc::S_ISGID) != 0 && !(self.is_privileged)() {
+        if self.kill
+            && inode.mode & (nix::libc::S_ISUID | nix::libc::S_ISGID) != 0
+            && !(self.is_privileged)()
+        {
             inode.kill_set_ids(self.is_in_group);
         }
     }
 
-    /// Call this before changing anything. `forbidding` has the flags of `chattr` that forbid the change.
+    /// Call this before changing anything. `forbidding` has the flags of `chattr` that forbid the
+    /// change.
     fn apply(&self, inode: &mut Inode, forbidding: u32) -> Result<()> {
         inode.refuse_if(forbidding)?;
         if !(self.allowed)() {
@@ -135,7 +149,8 @@ impl Fill<'_> {
 /// Result of one attempt of an operation.
 enum Step<T> {
     Done(T),
-    /// Old data beyond the end of the file must be hidden first. It would become visible up to this byte.
+    /// Old data beyond the end of the file must be hidden first. It would become visible up to this
+    /// byte.
     InTheWay(u64),
 }
 
@@ -148,8 +163,8 @@ struct Written {
 }
 
 impl Written {
-    /// Returns the offset and the number of bytes written. Returns the error instead if nothing was written, or if written
-    /// data may be lost.
+    /// Returns the offset and the number of bytes written. Returns the error instead if nothing was
+    /// written, or if written data may be lost.
     fn some(self) -> Result<(u64, u64)> {
         match self.rest {
             Some(error @ (FsError::Disk(sld::DiskError::Lost) | FsError::Refused)) => Err(error),
@@ -161,7 +176,10 @@ impl Written {
 
 fn check_file(inode: &Inode) -> Result<()> {
     match inode.kind() {
-        FileKind::File if inode.flags & MENDED != 0 => Err(FsError::corrupt(inode.ino.block(), "its repair is unfinished")),
+        FileKind::File if inode.flags & MENDED != 0 => Err(FsError::corrupt(
+            inode.ino.block(),
+            "its repair is unfinished",
+        )),
         FileKind::File => Ok(()),
         FileKind::Directory => Err(FsError::IsDirectory),
         _ => Err(FsError::Invalid("not a regular file")),

@@ -1,4 +1,5 @@
-//! `chattr +i` and `+a`. Each operation checks them under the inode's token, so they also bind descriptors that are open already.
+//! `chattr +i` and `+a`. Each operation checks them under the inode's token, so they also bind
+//! descriptors that are open already.
 
 use super::time::next_timestamp;
 use super::{FileSystem, Locks};
@@ -22,12 +23,16 @@ const OF_LINUX: (u32, u32) = (0x10, 0x20);
 
 impl Flags {
     pub(crate) fn of(inode: &Inode) -> Flags {
-        Flags { is_immutable: inode.flags & IMMUTABLE != 0, is_append_only: inode.flags & APPEND_ONLY != 0 }
+        Flags {
+            is_immutable: inode.flags & IMMUTABLE != 0,
+            is_append_only: inode.flags & APPEND_ONLY != 0,
+        }
     }
 
     /// Encodes the flags as these two bits.
     pub fn as_bits(self, (immutable, append_only): (u32, u32)) -> u32 {
-        (if self.is_immutable { immutable } else { 0 }) | if self.is_append_only { append_only } else { 0 }
+        (if self.is_immutable { immutable } else { 0 })
+            | if self.is_append_only { append_only } else { 0 }
     }
 
     /// The bits of `FS_IOC_SETFLAGS`.
@@ -48,9 +53,12 @@ impl FileSystem {
     }
 
     async fn try_set_flags(&self, ino: Ino, flags: Flags) -> Result<()> {
-        let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self
+            .begin(&mut Locks::new([(ino.object(), Mode::Exclusive)]))
+            .await?;
         let mut inode = self.load(work.tx.source(), ino).await?;
-        inode.flags = inode.flags & !(IMMUTABLE | APPEND_ONLY) | flags.as_bits((IMMUTABLE, APPEND_ONLY));
+        inode.flags =
+            inode.flags & !(IMMUTABLE | APPEND_ONLY) | flags.as_bits((IMMUTABLE, APPEND_ONLY));
         inode.ctime = next_timestamp(self.now(), inode.ctime);
         inode.write(&mut work.tx, &[]);
         work.commit().await.map(drop)
@@ -69,20 +77,51 @@ mod tests {
     async fn flags_refuse_what_linux_refuses() {
         for is_immutable in [true, false] {
             let (f, caller) = (fixture(&[1000]).await, Caller::default());
-            let (fs, root, flags) = (&f.fs, f.fs.root(), Flags { is_immutable, is_append_only: !is_immutable });
+            let (fs, root, flags) = (
+                &f.fs,
+                f.fs.root(),
+                Flags {
+                    is_immutable,
+                    is_append_only: !is_immutable,
+                },
+            );
             let (file, other) = (f.file(b"f").await, f.file(b"other").await);
-            let dir = fs.make(&caller, root, b"d", NewNode::Directory, 0o755).await.unwrap().ino;
+            let dir = fs
+                .make(&caller, root, b"d", NewNode::Directory, 0o755)
+                .await
+                .unwrap()
+                .ino;
             fs.link(other, dir, b"in").await.unwrap();
-            let write = async |at| fs.write(file, at, Payload::new(0, b"text"), false).await.map(drop);
-            write(At::End).await.unwrap();
-            fs.set_flags(file, flags).await.and(fs.set_flags(dir, flags).await).unwrap();
-            let rename = async |from: (Ino, &[u8]), to: (Ino, &[u8])| {
-                fs.rename(&caller, from.0, from.1, to.0, to.1, RenameFlags::Replace).await
+            let write = async |at| {
+                fs.write(file, at, Payload::new(0, b"text"), false)
+                    .await
+                    .map(drop)
             };
-            let chmod = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
+            write(At::End).await.unwrap();
+            fs.set_flags(file, flags)
+                .await
+                .and(fs.set_flags(dir, flags).await)
+                .unwrap();
+            let rename = async |from: (Ino, &[u8]), to: (Ino, &[u8])| {
+                fs.rename(&caller, from.0, from.1, to.0, to.1, RenameFlags::Replace)
+                    .await
+            };
+            let chmod = SetAttributes {
+                mode: Some(0o600),
+                ..SetAttributes::default()
+            };
             let refused = [
                 write(At::Offset(0)).await,
-                fs.open(file, OpenFlags { read: false, write: true, append: false }).await.map(drop),
+                fs.open(
+                    file,
+                    OpenFlags {
+                        read: false,
+                        write: true,
+                        append: false,
+                    },
+                )
+                .await
+                .map(drop),
                 fs.truncate(file, 0).await.map(drop),
                 fs.allocate(file, Allocate::Punch, 0, 1, true).await,
                 fs.allocate(file, Allocate::Zero, 0, 1, true).await,
@@ -95,15 +134,30 @@ mod tests {
                 rename((root, b"other"), (root, b"f")).await,
                 rename((dir, b"in"), (root, b"g")).await,
             ];
-            assert!(refused.iter().all(|result| *result == Err(FsError::NotPermitted)), "{refused:?}");
+            assert!(
+                refused
+                    .iter()
+                    .all(|result| *result == Err(FsError::NotPermitted)),
+                "{refused:?}"
+            );
             let additions = [
                 write(At::End).await,
-                fs.make(&caller, dir, b"new", NewNode::File, 0o644).await.map(drop),
+                fs.make(&caller, dir, b"new", NewNode::File, 0o644)
+                    .await
+                    .map(drop),
                 fs.link(other, dir, b"link").await.map(drop),
                 rename((root, b"other"), (dir, b"moved")).await,
             ];
-            assert!(additions.iter().all(|result| result.is_err() == is_immutable), "{additions:?}");
-            fs.set_flags(file, Flags::default()).await.and(fs.unlink(&caller, root, b"f").await).unwrap();
+            assert!(
+                additions
+                    .iter()
+                    .all(|result| result.is_err() == is_immutable),
+                "{additions:?}"
+            );
+            fs.set_flags(file, Flags::default())
+                .await
+                .and(fs.unlink(&caller, root, b"f").await)
+                .unwrap();
             assert!(fs.report().await.is_clean());
         }
     }

@@ -30,7 +30,8 @@ pub struct Opens {
 }
 
 impl Opens {
-    /// Counts opens, each with whether it is for writing. Any file that is open for writing may have been made without a name.
+    /// Counts opens, each with whether it is for writing. Any file that is open for writing may
+    /// have been made without a name.
     pub fn of(opens: impl Iterator<Item = (Ino, bool)>) -> Opens {
         let mut all = Opens::default();
         for (ino, writes) in opens {
@@ -46,21 +47,23 @@ impl Opens {
     }
 }
 
-/// Maximum number of inodes whose entry blocks are remembered. Beyond it, the oldest ones are flushed and forgotten.
+/// Maximum number of inodes whose entry blocks are remembered. Beyond it, the oldest ones are
+/// flushed and forgotten.
 const NAMES_MAX: usize = 1 << 18;
 /// Number of consecutive losses of the same entry blocks after which fsync always reports an error.
 const LOSSES_MAX: usize = 4;
 /// Maximum number of entry blocks that are remembered for one inode.
 const NAME_BLOCKS_MAX: usize = 16;
 
-/// Entry blocks of names that this node has created or changed, and that may not be durable yet. Operations that know only
-/// the inode need them: its commit goes after them (rule 9), and its fsync flushes them (rule 13).
+/// Entry blocks of names that this node has created or changed, and that may not be durable yet.
+/// Operations that know only the inode need them: its commit goes after them (rule 9), and its
+/// fsync flushes them (rule 13).
 pub(crate) struct Names {
     blocks: BTreeMap<u64, Vec<BlockNo>>,
     order: VecDeque<u64>,
     max: usize,
-    /// Inodes whose names were not durable at the time of a loss. Many names share an entry block, and the disk reports the
-    /// block's loss to one caller only.
+    /// Inodes whose names were not durable at the time of a loss. Many names share an entry block,
+    /// and the disk reports the block's loss to one caller only.
     doubtful: BTreeSet<u64>,
     /// The [`Disk::loss_count`] that `doubtful` accounts for.
     losses: u64,
@@ -68,23 +71,33 @@ pub(crate) struct Names {
 
 impl Default for Names {
     fn default() -> Self {
-        Names { blocks: BTreeMap::new(), order: VecDeque::new(), max: NAMES_MAX, doubtful: BTreeSet::new(), losses: 0 }
+        Names {
+            blocks: BTreeMap::new(),
+            order: VecDeque::new(),
+            max: NAMES_MAX,
+            doubtful: BTreeSet::new(),
+            losses: 0,
+        }
     }
 }
 
 impl Names {
-    /// Returns the oldest inodes if there are too many. More are then allowed until the caller calls `forget`.
+    /// Returns the oldest inodes if there are too many. More are then allowed until the caller
+    /// calls `forget`.
     fn oldest(&mut self) -> Vec<(u64, Vec<BlockNo>)> {
         if self.order.len() <= self.max {
             return Vec::new();
         }
         let some = self.order.iter().take(self.max / 8 + 1);
-        let oldest: Vec<_> = some.filter_map(|ino| Some((*ino, self.blocks.get(ino)?.clone()))).collect();
+        let oldest: Vec<_> = some
+            .filter_map(|ino| Some((*ino, self.blocks.get(ino)?.clone())))
+            .collect();
         self.max += oldest.len();
         oldest
     }
 
-    /// Forgets the oldest inodes, whose entry blocks are now durable. Keeps those that were changed meanwhile.
+    /// Forgets the oldest inodes, whose entry blocks are now durable. Keeps those that were changed
+    /// meanwhile.
     fn forget(&mut self, oldest: &[(u64, Vec<BlockNo>)]) {
         for (ino, blocks) in oldest {
             if self.blocks.get(ino) == Some(blocks) {
@@ -99,7 +112,11 @@ impl Names {
     /// Forgets flushed blocks, unless the inode's names were changed again meanwhile.
     fn durable(&mut self, flushed: &[(u64, Vec<BlockNo>)]) {
         for (ino, blocks) in flushed {
-            if let Some(remembered) = self.blocks.get_mut(ino).filter(|remembered| *remembered == blocks) {
+            if let Some(remembered) = self
+                .blocks
+                .get_mut(ino)
+                .filter(|remembered| *remembered == blocks)
+            {
                 remembered.clear(); // `order` keeps the number until `forget` removes it.
             }
         }
@@ -109,7 +126,12 @@ impl Names {
     fn follow(&mut self, losses: u64) {
         if losses > self.losses {
             self.losses = losses;
-            self.doubtful.extend(self.blocks.iter().filter(|(_, blocks)| !blocks.is_empty()).map(|(ino, _)| *ino));
+            self.doubtful.extend(
+                self.blocks
+                    .iter()
+                    .filter(|(_, blocks)| !blocks.is_empty())
+                    .map(|(ino, _)| *ino),
+            );
         }
     }
 
@@ -135,10 +157,15 @@ impl FileSystem {
         names.follow(losses);
     }
 
-    /// A new inode gets this number. The names of its predecessor would tie its changes to those of another directory.
+    /// A new inode gets this number. The names of its predecessor would tie its changes to those of
+    /// another directory.
     pub(super) fn forget_names(&self, ino: Ino) {
         let mut names = self.names.lock();
-        names.blocks.get_mut(&ino.0).into_iter().for_each(Vec::clear);
+        names
+            .blocks
+            .get_mut(&ino.0)
+            .into_iter()
+            .for_each(Vec::clear);
         names.doubtful.remove(&ino.0);
     }
 
@@ -156,7 +183,11 @@ impl FileSystem {
         if oldest.is_empty() {
             return Ok(());
         }
-        let blocks: BTreeSet<BlockNo> = oldest.iter().flat_map(|(_, blocks)| blocks).copied().collect();
+        let blocks: BTreeSet<BlockNo> = oldest
+            .iter()
+            .flat_map(|(_, blocks)| blocks)
+            .copied()
+            .collect();
         let targets: Vec<FlushTarget> = blocks.into_iter().map(FlushTarget::Block).collect();
         match self.disk.flush_quietly(&targets).await {
             Ok(()) => self.names.lock().forget(&oldest),
@@ -169,7 +200,12 @@ impl FileSystem {
 
     /// Entry blocks of an inode's names that may not be durable yet.
     pub(crate) fn name_blocks(&self, ino: Ino) -> Vec<BlockNo> {
-        self.names.lock().blocks.get(&ino.0).cloned().unwrap_or_default()
+        self.names
+            .lock()
+            .blocks
+            .get(&ino.0)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Whether this node has an inode open.
@@ -207,12 +243,17 @@ impl FileSystem {
 
     async fn try_open(&self, ino: Ino, flags: OpenFlags) -> Result<Attributes> {
         let (_tokens, inode) = self.load_to_read(ino).await?;
-        // The opener would read zeros. The restore of an older version leaves the flag on a file with a name.
+        // The opener would read zeros. The restore of an older version leaves the flag on a file
+        // with a name.
         if inode.flags & PARTLY_FREED != 0 && inode.is_orphan() {
             return Err(FsError::Stale);
         }
         if flags.write {
-            inode.refuse_if(if flags.append { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
+            inode.refuse_if(if flags.append {
+                IMMUTABLE
+            } else {
+                IMMUTABLE | APPEND_ONLY
+            })?;
         }
         self.count_open(ino);
         if inode.flags & RESIDUE != 0 {
@@ -227,8 +268,8 @@ impl FileSystem {
         let count = opens.counts.entry(ino.0).or_insert(0);
         *count += 1;
         if *count == 1 {
-            // The token orders this against the removal of the last name. Either that came first and the inode is gone, or
-            // it will see this open.
+            // The token orders this against the removal of the last name. Either that came first
+            // and the inode is gone, or it will see this open.
             self.disk.set_open(ino.object(), true);
         }
     }
@@ -270,15 +311,16 @@ impl FileSystem {
                     None => return Ok(()),
                 }
             }
-            if present(self.for_look_up().inode(ino).await)?.is_some_and(|inode| inode.is_orphan()) {
+            if present(self.for_look_up().inode(ino).await)?.is_some_and(|inode| inode.is_orphan())
+            {
                 self.free_later(vec![ino]).await;
             }
             Ok(())
         })
     }
 
-    /// Makes a file durable: its data and attributes, and the entries of its names (rule 13 in `ops/mod.rs`). With `data_only`,
-    /// it skips an inode that has only new times.
+    /// Makes a file durable: its data and attributes, and the entries of its names (rule 13 in
+    /// `ops/mod.rs`). With `data_only`, it skips an inode that has only new times.
     ///
     /// # Errors
     /// `Disk(Lost)`, once, if any of it was lost; those of the disk.
@@ -287,11 +329,21 @@ impl FileSystem {
             // Data that other nodes have written becomes durable when they give up the token.
             drop(self.tokens(&[(ino.object(), Mode::Shared)]).await?);
             let names = self.name_blocks(ino);
-            let blocks: Vec<FlushTarget> = names.iter().map(|block| FlushTarget::Block(*block)).collect();
-            let object = [if data_only { FlushTarget::Essentials } else { FlushTarget::Object }(ino.object())];
+            let blocks: Vec<FlushTarget> = names
+                .iter()
+                .map(|block| FlushTarget::Block(*block))
+                .collect();
+            let object = [if data_only {
+                FlushTarget::Essentials
+            } else {
+                FlushTarget::Object
+            }(ino.object())];
             let (own, entries) = tokio::join!(self.disk.flush(&object), self.disk.flush(&blocks));
             let result = match own {
-                Ok(()) => self.confirm_names(ino, &blocks, entries.map_err(Into::into)).await,
+                Ok(()) => {
+                    self.confirm_names(ino, &blocks, entries.map_err(Into::into))
+                        .await
+                }
                 Err(error) => Err(error.into()),
             };
             let mut remembered = self.names_now();
@@ -305,13 +357,20 @@ impl FileSystem {
         })
     }
 
-    /// Fails with `Lost` if a loss has taken one of the inode's names. `flushed` is the result of a flush of its entry blocks.
-    async fn confirm_names(&self, ino: Ino, blocks: &[FlushTarget], mut flushed: Result<()>) -> Result<()> {
+    /// Fails with `Lost` if a loss has taken one of the inode's names. `flushed` is the result of a
+    /// flush of its entry blocks.
+    async fn confirm_names(
+        &self,
+        ino: Ino,
+        blocks: &[FlushTarget],
+        mut flushed: Result<()>,
+    ) -> Result<()> {
         if flushed.is_ok() && self.names_now().doubtful.contains(&ino.0) {
             flushed = Err(DiskError::Lost.into());
         }
         for _ in 0..LOSSES_MAX {
-            // The loss may concern only names of other inodes. An fsync of those inodes or of the directory reports it.
+            // The loss may concern only names of other inodes. An fsync of those inodes or of the
+            // directory reports it.
             match flushed {
                 Err(FsError::Disk(DiskError::Lost)) if self.has_its_names(ino).await? => {
                     flushed = self.disk.flush(blocks).await.map_err(Into::into);
@@ -324,24 +383,35 @@ impl FileSystem {
 
     /// Whether an inode has a name that may not be durable yet.
     pub fn has_new_name(&self, ino: Ino) -> bool {
-        self.names.lock().blocks.get(&ino.0).is_some_and(|blocks| !blocks.is_empty())
+        self.names
+            .lock()
+            .blocks
+            .get(&ino.0)
+            .is_some_and(|blocks| !blocks.is_empty())
     }
 
     /// Makes an inode durable with its names. Leaves the report of any loss to the next `fsync`.
     pub fn secure_names(&self, ino: Ino) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let names = self.name_blocks(ino);
-            let targets: Vec<_> =
-                names.iter().copied().map(FlushTarget::Block).chain([FlushTarget::Object(ino.object())]).collect();
+            let targets: Vec<_> = names
+                .iter()
+                .copied()
+                .map(FlushTarget::Block)
+                .chain([FlushTarget::Object(ino.object())])
+                .collect();
             if self.disk.flush_quietly(&targets).await.is_ok() {
                 self.names_now().durable(&[(ino.0, names)]);
             }
         })
     }
 
-    /// Whether each of an inode's parent records has an entry. An entry in `lost+found` only replaces a lost one.
+    /// Whether each of an inode's parent records has an entry. An entry in `lost+found` only
+    /// replaces a lost one.
     async fn has_its_names(&self, ino: Ino) -> Result<bool> {
-        let Some(records) = present(self.records(ino).await)? else { return Ok(false) };
+        let Some(records) = present(self.records(ino).await)? else {
+            return Ok(false);
+        };
         for record in records {
             if self.is_lost_and_found(Ino(record.dir)).await? {
                 return Ok(false);
@@ -370,8 +440,8 @@ impl FileSystem {
         self.fsync(ino, false)
     }
 
-    /// Makes everything durable that this node has written. Does not report lost data, since the caller may not have
-    /// written it. The writers get the error from their own `fsync` or `close`.
+    /// Makes everything durable that this node has written. Does not report lost data, since the
+    /// caller may not have written it. The writers get the error from their own `fsync` or `close`.
     ///
     /// # Errors
     /// Those of the disk, except `Lost`.
@@ -379,7 +449,12 @@ impl FileSystem {
         Box::pin(async move {
             let before: Vec<(u64, Vec<BlockNo>)> = {
                 let names = self.names.lock();
-                names.blocks.iter().filter(|(_, b)| !b.is_empty()).map(|(ino, b)| (*ino, b.clone())).collect()
+                names
+                    .blocks
+                    .iter()
+                    .filter(|(_, b)| !b.is_empty())
+                    .map(|(ino, b)| (*ino, b.clone()))
+                    .collect()
             };
             match self.disk.flush_quietly(&[FlushTarget::All]).await {
                 Ok(()) => self.names_now().durable(&before),
@@ -404,19 +479,43 @@ mod tests {
     async fn names_are_durable_before_they_are_forgotten() {
         let f = fixture(&[4096]).await;
         let disk = CutOff::new(f.disk.clone());
-        let fs = FileSystem::mount(Arc::new(disk.clone()), Arc::new(|| Time { seconds: 7000, nanos: 0 })).await.unwrap();
+        let fs = FileSystem::mount(
+            Arc::new(disk.clone()),
+            Arc::new(|| Time {
+                seconds: 7000,
+                nanos: 0,
+            }),
+        )
+        .await
+        .unwrap();
         fs.names.lock().max = 10;
         let mut made = Vec::new();
         for number in 0..100 {
             let name = format!("{number:0>100}");
-            let file = fs.make(&Caller::default(), fs.root(), name.as_bytes(), NewNode::File, 0o644).await.unwrap().ino;
+            let file = fs
+                .make(
+                    &Caller::default(),
+                    fs.root(),
+                    name.as_bytes(),
+                    NewNode::File,
+                    0o644,
+                )
+                .await
+                .unwrap()
+                .ino;
             made.push((file, fs.name_blocks(file), disk.flushed.lock().len()));
-            assert!(fs.names.lock().order.len() <= 13, "the list of entry blocks is bounded");
+            assert!(
+                fs.names.lock().order.len() <= 13,
+                "the list of entry blocks is bounded"
+            );
         }
         let flushed = disk.flushed.lock();
         for (file, blocks, before) in made {
             let is_durable = flushed[before..].contains(&FlushTarget::Block(blocks[0]));
-            assert!(is_durable || fs.name_blocks(file) == blocks, "{file}: an fsync would not write its name");
+            assert!(
+                is_durable || fs.name_blocks(file) == blocks,
+                "{file}: an fsync would not write its name"
+            );
         }
     }
 

@@ -1,10 +1,13 @@
-//! Keeps files for a moment, as if they were open: those that a rename has replaced, and those that a program is about to open.
+//! Keeps files for a moment, as if they were open: those that a rename has replaced, and those that
+//! a program is about to open.
 //!
-//! Before a program opens a file, the kernel looks up the name. Then it opens the inode that it found. If a rename on this node
-//! or another replaces the name in between, that inode must still exist. Otherwise the open fails with `ESTALE`, which no program
-//! expects of a name that exists all the time. (After an unlink the name is gone, and the kernel finds that out by itself.)
+//! Before a program opens a file, the kernel looks up the name. Then it opens the inode that it
+//! found. If a rename on this node or another replaces the name in between, that inode must still
+//! exist. Otherwise the open fails with `ESTALE`, which no program expects of a name that exists
+//! all the time. (After an unlink the name is gone, and the kernel finds that out by itself.)
 //!
-//! This needs a caller that releases the files in time (`let_go`), as the crate `fuse` does. Without one, replaced files are freed at once.
+//! This needs a caller that releases the files in time (`let_go`), as the crate `fuse` does.
+//! Without one, replaced files are freed at once.
 
 use super::FileSystem;
 use crate::OpenFlags;
@@ -17,7 +20,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a file is kept. This is longer than the time from a lookup to the open, even if each must fetch a token.
+/// How long a file is kept. This is longer than the time from a lookup to the open, even if each
+/// must fetch a token.
 const MOMENT: Duration = Duration::from_secs(2);
 /// Maximum number of files to keep. Beyond it, the oldest ones are released early.
 const LINGERING_MAX: usize = 4096;
@@ -35,7 +39,8 @@ impl FileSystem {
         self.lingering.wanted.store(true, Ordering::Relaxed);
     }
 
-    /// Keeps a file that is about to lose its name to another one. The caller must hold its token exclusively.
+    /// Keeps a file that is about to lose its name to another one. The caller must hold its token
+    /// exclusively.
     pub(crate) fn linger(&self, ino: Ino) {
         if self.lingering.wanted.load(Ordering::Relaxed) {
             self.count_open(ino);
@@ -52,8 +57,8 @@ impl FileSystem {
         })
     }
 
-    /// Releases files that were kept long enough, or all of them. If that fails, the collector frees the file.
-    /// The future must stay boxed, because closing a file can lead back here.
+    /// Releases files that were kept long enough, or all of them. If that fails, the collector
+    /// frees the file. The future must stay boxed, because closing a file can lead back here.
     pub fn let_go(&self, all: bool) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             loop {
@@ -61,7 +66,9 @@ impl FileSystem {
                     let mut queue = self.lingering.queue.lock();
                     let many = queue.len() > LINGERING_MAX;
                     match queue.front() {
-                        Some((since, _)) if all || many || since.elapsed() >= MOMENT => queue.pop_front(),
+                        Some((since, _)) if all || many || since.elapsed() >= MOMENT => {
+                            queue.pop_front()
+                        }
                         _ => None,
                     }
                 };
@@ -98,7 +105,16 @@ mod tests {
         let (old, _) = (f.file(b"a").await, f.file(b"b").await);
         let root = f.fs.root();
         let free = f.disk_free().await;
-        f.fs.rename(&Caller::default(), root, b"b", root, b"a", RenameFlags::Replace).await.unwrap();
+        f.fs.rename(
+            &Caller::default(),
+            root,
+            b"b",
+            root,
+            b"a",
+            RenameFlags::Replace,
+        )
+        .await
+        .unwrap();
         f.fs.let_go(false).await;
         assert_eq!(f.fs.open(old, OpenFlags::default()).await.unwrap().nlink, 0);
         tokio::time::advance(super::MOMENT).await;
@@ -106,7 +122,10 @@ mod tests {
         assert_eq!(f.disk_free().await, free, "it is open");
         f.fs.close(old).await.unwrap();
         assert_eq!(f.disk_free().await, free + 1);
-        assert_eq!(f.fs.open(old, OpenFlags::default()).await, Err(FsError::Stale));
+        assert_eq!(
+            f.fs.open(old, OpenFlags::default()).await,
+            Err(FsError::Stale)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -120,20 +139,48 @@ mod tests {
             f.file(b"a").await;
             let root = f.fs.root();
             let len = 2500 * BLOCK_SIZE as u64;
-            // Save a file by rename, again and again, on a file system with space for one more copy.
+            // Save a file by rename, again and again, on a file system with space for one more
+            // copy.
             for round in 0..4 {
                 let new = f.file(b"new").await;
-                f.fs.write(new, At::Offset(0), Payload::new(0, &[round; 9000]), false).await.unwrap();
-                f.fs.allocate(new, Allocate::Reserve, 0, len, false).await.unwrap();
-                f.fs.rename(&Caller::default(), root, b"new", root, b"a", RenameFlags::Replace).await.unwrap();
+                f.fs.write(new, At::Offset(0), Payload::new(0, &[round; 9000]), false)
+                    .await
+                    .unwrap();
+                f.fs.allocate(new, Allocate::Reserve, 0, len, false)
+                    .await
+                    .unwrap();
+                f.fs.rename(
+                    &Caller::default(),
+                    root,
+                    b"new",
+                    root,
+                    b"a",
+                    RenameFlags::Replace,
+                )
+                .await
+                .unwrap();
             }
             // An open file stays, and the caller gets the error.
             let open = f.file(b"open").await;
-            f.fs.allocate(open, Allocate::Reserve, 0, len, false).await.unwrap();
+            f.fs.allocate(open, Allocate::Reserve, 0, len, false)
+                .await
+                .unwrap();
             f.fs.open(open, OpenFlags::default()).await.unwrap();
-            f.fs.rename(&Caller::default(), root, b"a", root, b"open", RenameFlags::Replace).await.unwrap();
+            f.fs.rename(
+                &Caller::default(),
+                root,
+                b"a",
+                root,
+                b"open",
+                RenameFlags::Replace,
+            )
+            .await
+            .unwrap();
             let new = f.file(b"new").await;
-            assert_eq!(f.fs.allocate(new, Allocate::Reserve, 0, len, false).await, Err(FsError::NoSpace));
+            assert_eq!(
+                f.fs.allocate(new, Allocate::Reserve, 0, len, false).await,
+                Err(FsError::NoSpace)
+            );
             assert_eq!(f.fs.attributes(open).await.unwrap().nlink, 0);
         }
     }

@@ -11,12 +11,18 @@ use cluster::BoxFuture;
 use sld::{After, Mode, WriteId};
 
 impl FileSystem {
-    /// Gives an inode another name, or its first one if it was created without a name (`make_nameless`).
+    /// Gives an inode another name, or its first one if it was created without a name
+    /// (`make_nameless`).
     ///
     /// # Errors
-    /// `Exists`, `NotPermitted` (a directory), `NotFound`, `NotDirectory`, `TooManyLinks`, `NameTooLong`, `NoSpace`, `Stale`,
-    /// those of the disk.
-    pub fn link<'a>(&'a self, ino: Ino, new_parent: Ino, new_name: &'a [u8]) -> BoxFuture<'a, Result<Attributes>> {
+    /// `Exists`, `NotPermitted` (a directory), `NotFound`, `NotDirectory`, `TooManyLinks`,
+    /// `NameTooLong`, `NoSpace`, `Stale`, those of the disk.
+    pub fn link<'a>(
+        &'a self,
+        ino: Ino,
+        new_parent: Ino,
+        new_name: &'a [u8],
+    ) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
             check_name(new_name)?;
             if new_name == b"." || new_name == b".." {
@@ -25,12 +31,14 @@ impl FileSystem {
             if ino == new_parent {
                 return Err(FsError::NotPermitted);
             }
-            self.again(|| self.try_link(ino, new_parent, new_name)).await
+            self.again(|| self.try_link(ino, new_parent, new_name))
+                .await
         })
     }
 
     async fn try_link(&self, ino: Ino, new_parent: Ino, new_name: &[u8]) -> Result<Attributes> {
-        // The directory comes first, as in a removal. Otherwise each could keep what the other awaits.
+        // The directory comes first, as in a removal. Otherwise each could keep what the other
+        // awaits.
         let mut locks = Locks::new([(new_parent.object(), Mode::Exclusive)]);
         loop {
             let mut work = self.begin(&mut locks).await?;
@@ -78,8 +86,13 @@ impl FileSystem {
 }
 
 impl Work<'_> {
-    /// Gives a loaded inode another name, which must be free. Returns its attributes, and the write that makes the entry durable.
-    pub(crate) async fn attach(&mut self, ino: Ino, resolved: &Resolved) -> Result<(Attributes, WriteId)> {
+    /// Gives a loaded inode another name, which must be free. Returns its attributes, and the write
+    /// that makes the entry durable.
+    pub(crate) async fn attach(
+        &mut self,
+        ino: Ino,
+        resolved: &Resolved,
+    ) -> Result<(Attributes, WriteId)> {
         let (parent, now, seq) = (resolved.dir, self.fs.now(), resolved.counter + 1);
         let flagged = Entry::new(self.inode(ino)?, seq, true, &resolved.name);
         // Rule 4: write a flagged entry. The same write drops losing candidates (rule 7).
@@ -88,9 +101,16 @@ impl Work<'_> {
         let mut bucket = resolved.bucket.clone();
         resolved.settle(&mut bucket);
         bucket.add(flagged)?;
-        let tentative = self.put(parent, resolved.hash, &bucket, seq, &before).await?;
-        // Then add the inode's record: the commit. It goes after the entries of the inode's other names (rule 9).
-        let record = Parent { dir: parent.0, hash: resolved.hash, seq };
+        let tentative = self
+            .put(parent, resolved.hash, &bucket, seq, &before)
+            .await?;
+        // Then add the inode's record: the commit. It goes after the entries of the inode's other
+        // names (rule 9).
+        let record = Parent {
+            dir: parent.0,
+            hash: resolved.hash,
+            seq,
+        };
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         let change = parents::add(&mut self.tx, inode, record, &resolved.name).await?;
         inode.ctime = next_timestamp(now, inode.ctime);
@@ -102,7 +122,9 @@ impl Work<'_> {
         self.tx.free_after(ino.object(), change.free, commit);
         // Then clear the flag, in the same operation (rule 8).
         bucket.flag(&resolved.name, seq, false);
-        let entry = self.put(parent, resolved.hash, &bucket, seq, &[After::Write(commit)]).await?;
+        let entry = self
+            .put(parent, resolved.hash, &bucket, seq, &[After::Write(commit)])
+            .await?;
         self.after_entry(parent, now, 0, entry)?;
         Ok((attributes, entry))
     }

@@ -13,7 +13,8 @@ use sld::Mode;
 
 /// Maximum number of names that are read while the directory's token is held.
 const BATCH: usize = 64;
-/// Number of times that names are read again because an inode was removed before its attributes were read.
+/// Number of times that names are read again because an inode was removed before its attributes
+/// were read.
 const AGAIN_MAX: u32 = 8;
 
 /// A directory entry in a listing.
@@ -38,17 +39,19 @@ pub struct DirEntry {
 pub enum Detail {
     /// No attributes.
     Names,
-    /// The listing ends before a batch with an inode that is not in memory, unless the program has needed such ones before. The
-    /// caller continues with another detail. So `find -name` takes no token from another node. A batch is never split, because a
-    /// rename between its parts could hide a file.
+    /// The listing ends before a batch with an inode that is not in memory, unless the program has
+    /// needed such ones before. The caller continues with another detail. So `find -name` takes no
+    /// token from another node. A batch is never split, because a rename between its parts could
+    /// hide a file.
     AtHand,
     /// All attributes.
     Attributes,
 }
 
 impl FileSystem {
-    /// Lists a directory from `cookie` on (0 is the start), until the sink returns false. `.` and `..` come first. Cookies
-    /// stay valid while names come and go. A name that exists all the time is listed exactly once.
+    /// Lists a directory from `cookie` on (0 is the start), until the sink returns false. `.` and
+    /// `..` come first. Cookies stay valid while names come and go. A name that exists all the time
+    /// is listed exactly once.
     ///
     /// # Errors
     /// `NotDirectory`, `Stale`, those of the disk.
@@ -96,10 +99,21 @@ impl FileSystem {
                 if position >= next {
                     continue;
                 }
-                let attributes = if plus { self.attributes(target).await.ok() } else { None };
+                let attributes = if plus {
+                    self.attributes(target).await.ok()
+                } else {
+                    None
+                };
                 let kind = FileKind::Directory;
                 let name = Bytes::from_static(name);
-                if !sink(DirEntry { ino: target, name, generation: 0, kind, next_cookie: next, attributes }) {
+                if !sink(DirEntry {
+                    ino: target,
+                    name,
+                    generation: 0,
+                    kind,
+                    next_cookie: next,
+                    attributes,
+                }) {
                     return Ok(None);
                 }
             }
@@ -108,12 +122,21 @@ impl FileSystem {
         let (mut again, mut shown_names, fs) = (0, self.trees.listing(ino), self.for_look_up());
         loop {
             let (listed, end, access) = self.again(|| self.batch(ino, position)).await?;
-            let children = if plus { self.again(|| fs.attributes_of(ino, &listed, detail)).await? } else { Some(Vec::new()) };
-            let Some(children) = children else { return Ok(access) };
-            let is_gone = |((_, entry), child): (&(u64, Option<Entry>), &Child)| entry.is_some() && matches!(child, Child::Gone);
+            let children = if plus {
+                self.again(|| fs.attributes_of(ino, &listed, detail))
+                    .await?
+            } else {
+                Some(Vec::new())
+            };
+            let Some(children) = children else {
+                return Ok(access);
+            };
+            let is_gone = |((_, entry), child): (&(u64, Option<Entry>), &Child)| {
+                entry.is_some() && matches!(child, Child::Gone)
+            };
             if again < AGAIN_MAX && listed.iter().zip(&children).any(is_gone) {
-                // Read the names again, so that they are all from one moment. Otherwise the list could show the inode that
-                // replaced the removed one under its old name.
+                // Read the names again, so that they are all from one moment. Otherwise the list
+                // could show the inode that replaced the removed one under its old name.
                 again += 1;
                 continue;
             }
@@ -146,9 +169,13 @@ impl FileSystem {
         }
     }
 
-    /// Reads the next names after a position, each with its valid entry. Also returns whether these are the last names, and
-    /// the access that the directory's access time must show.
-    async fn batch(&self, ino: Ino, position: u64) -> Result<(Vec<(u64, Option<Entry>)>, bool, Option<Access>)> {
+    /// Reads the next names after a position, each with its valid entry. Also returns whether these
+    /// are the last names, and the access that the directory's access time must show.
+    async fn batch(
+        &self,
+        ino: Ino,
+        position: u64,
+    ) -> Result<(Vec<(u64, Option<Entry>)>, bool, Option<Access>)> {
         let mut locks = Locks::new([(ino.object(), Mode::Shared)]);
         'again: loop {
             let mut work = self.begin_read(&mut locks).await?;
@@ -157,13 +184,17 @@ impl FileSystem {
                 return Err(FsError::NotDirectory);
             }
             let dir = work.inodes.get(&ino).ok_or(FsError::Stale)?;
-            let listed: Vec<Listed> = directory::list(work.tx.source(), dir, position, BATCH).await?;
+            let listed: Vec<Listed> =
+                directory::list(work.tx.source(), dir, position, BATCH).await?;
             let (end, access) = (listed.len() < BATCH, self.access(dir));
             let mut shown = Vec::with_capacity(listed.len());
             for name in listed {
                 // Rule 2: a name without a flag is trusted. Otherwise its candidates are judged.
                 let entry = if name.flagged() {
-                    match work.judge(ino, name.hash, &name.candidates, Mode::Shared).await {
+                    match work
+                        .judge(ino, name.hash, &name.candidates, Mode::Shared)
+                        .await
+                    {
                         Ok(Some((valid, _))) => valid.into_iter().next(),
                         Ok(None) => {
                             locks.retry(work);
@@ -182,20 +213,38 @@ impl FileSystem {
         }
     }
 
-    /// Reads the current attributes of listed inodes. A damaged inode does not hide the others. `None` ends the listing.
-    async fn attributes_of(&self, dir: Ino, listed: &[(u64, Option<Entry>)], detail: Detail) -> Result<Option<Vec<Child>>> {
+    /// Reads the current attributes of listed inodes. A damaged inode does not hide the others.
+    /// `None` ends the listing.
+    async fn attributes_of(
+        &self,
+        dir: Ino,
+        listed: &[(u64, Option<Entry>)],
+        detail: Detail,
+    ) -> Result<Option<Vec<Child>>> {
         let entries = || listed.iter().filter_map(|(_, entry)| entry.as_ref());
-        let is_cached = |entry: &&Entry| self.disk().try_read(entry.ino.object(), entry.ino.block()).is_some();
+        let is_cached = |entry: &&Entry| {
+            self.disk()
+                .try_read(entry.ino.object(), entry.ino.block())
+                .is_some()
+        };
         let missing: Vec<&Entry> = entries().filter(|entry| !is_cached(entry)).collect();
         let fetches = detail == Detail::Attributes || self.trees.need(dir) >= Need::Attributes;
         if !missing.is_empty() {
-            self.trees.missed(dir, if fetches { Need::Attributes } else { Need::Names });
+            self.trees.missed(
+                dir,
+                if fetches {
+                    Need::Attributes
+                } else {
+                    Need::Names
+                },
+            );
             if !fetches {
                 return Ok(None);
             }
         }
         let wants = Vec::from_iter(entries().map(|entry| (entry.ino.object(), Mode::Shared)));
-        // A listing that must wait uses one token at a time, so that one slow inode does not hold up the writers of the others.
+        // A listing that must wait uses one token at a time, so that one slow inode does not hold
+        // up the writers of the others.
         let all = self.disk().try_acquire(&wants);
         if all.is_none() {
             self.disk().ask_ahead(&wants);
@@ -203,14 +252,22 @@ impl FileSystem {
                 drop(self.tokens(&[want]).await?);
             }
         }
-        self.disk().read_ahead(&Vec::from_iter(missing.iter().map(|entry| (entry.ino.object(), entry.ino.block()))));
+        self.disk().read_ahead(&Vec::from_iter(
+            missing
+                .iter()
+                .map(|entry| (entry.ino.object(), entry.ino.block())),
+        ));
         let mut children = Vec::with_capacity(listed.len());
         for (_, entry) in listed {
             let Some(entry) = entry else {
                 children.push(Child::Gone);
                 continue;
             };
-            let _token = if all.is_none() { Some(self.tokens(&[(entry.ino.object(), Mode::Shared)]).await?) } else { None };
+            let _token = if all.is_none() {
+                Some(self.tokens(&[(entry.ino.object(), Mode::Shared)]).await?)
+            } else {
+                None
+            };
             children.push(match self.load(Source::disk(self.disk()), entry.ino).await {
                 Ok(inode) if inode.generation == entry.generation => Child::Known(inode.attributes()),
                 Err(FsError::Stale) if self.is_snapshot.get().is_some() => Child::Damaged,

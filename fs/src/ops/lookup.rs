@@ -50,7 +50,9 @@ impl FileSystem {
                 return self.attributes(parent).await;
             }
             if name == b".." {
-                return self.attributes(self.for_look_up().directory_above(parent).await?).await;
+                return self
+                    .attributes(self.for_look_up().directory_above(parent).await?)
+                    .await;
             }
             let fs = self.for_look_up();
             fs.again(|| fs.try_lookup(parent, name)).await
@@ -72,13 +74,25 @@ impl FileSystem {
             }
             if !std::mem::replace(&mut has_missed, true) {
                 work.missed(parent, name, Need::Attributes).await;
-                let (hash, dir) = (self.hash.of(name), work.inodes.get(&parent).ok_or(FsError::Stale)?);
-                if let Some(entry) = directory::bucket(work.tx.source(), dir, hash).await?.0.trusted(name) {
+                let (hash, dir) = (
+                    self.hash.of(name),
+                    work.inodes.get(&parent).ok_or(FsError::Stale)?,
+                );
+                if let Some(entry) = directory::bucket(work.tx.source(), dir, hash)
+                    .await?
+                    .0
+                    .trusted(name)
+                {
                     // The directory's writers need not wait for the inode's last holder.
                     drop(work);
-                    match self.attributes_behind(entry, entry.record(parent, hash)).await {
+                    match self
+                        .attributes_behind(entry, entry.record(parent, hash))
+                        .await
+                    {
                         Ok(Some(attributes)) => return Ok(attributes),
-                        Err(error) if !error.is_damage() && error != FsError::Stale => return Err(error),
+                        Err(error) if !error.is_damage() && error != FsError::Stale => {
+                            return Err(error);
+                        }
                         // The next attempt judges the name under both tokens.
                         Ok(None) | Err(_) => continue,
                     }
@@ -88,8 +102,9 @@ impl FileSystem {
         }
     }
 
-    /// The attributes of the inode that an entry has led to a moment ago. A file that has lost its last name since then counts,
-    /// as on a local file system: other nodes may replace it faster than its token comes. Returns `None` after other changes.
+    /// The attributes of the inode that an entry has led to a moment ago. A file that has lost its
+    /// last name since then counts, as on a local file system: other nodes may replace it faster
+    /// than its token comes. Returns `None` after other changes.
     async fn attributes_behind(&self, entry: &Entry, record: Parent) -> Result<Option<Attributes>> {
         let (_tokens, inode) = self.load_to_read(entry.ino).await?;
         let is_same = inode.generation == entry.generation
@@ -102,15 +117,23 @@ impl FileSystem {
     pub fn lookup_path<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
             let mut found = self.attributes(self.root()).await?;
-            for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+            for name in path
+                .split(|byte| *byte == b'/')
+                .filter(|name| !name.is_empty())
+            {
                 found = self.lookup(found.ino, name).await?;
             }
             Ok(found)
         })
     }
 
-    /// The inode and the generation that a name leads to. Like a listing, this mostly needs no token of that inode.
-    pub fn leads_to<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Option<(Ino, u64)>>> {
+    /// The inode and the generation that a name leads to. Like a listing, this mostly needs no
+    /// token of that inode.
+    pub fn leads_to<'a>(
+        &'a self,
+        parent: Ino,
+        name: &'a [u8],
+    ) -> BoxFuture<'a, Result<Option<(Ino, u64)>>> {
         Box::pin(async move {
             let fs = self.for_look_up();
             let bucket = fs.again(|| fs.bucket_of(parent, name)).await?;
@@ -132,13 +155,22 @@ impl FileSystem {
         if !dir.is_directory() {
             return Err(FsError::NotDirectory);
         }
-        Ok(directory::bucket(Source::disk(self.disk()), &dir, self.hash.of(name)).await?.0)
+        Ok(
+            directory::bucket(Source::disk(self.disk()), &dir, self.hash.of(name))
+                .await?
+                .0,
+        )
     }
 
-    /// Stand-in attributes for a name whose inode is damaged, so that users can remove and replace the name. They contain
-    /// what the entry says and defaults for the rest, so never report them as the inode's attributes. Returns `None` if the
-    /// name leads to no damaged inode, or no longer.
-    pub fn lookup_damaged<'a>(&'a self, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Option<Attributes>>> {
+    /// Stand-in attributes for a name whose inode is damaged, so that users can remove and replace
+    /// the name. They contain what the entry says and defaults for the rest, so never report them
+    /// as the inode's attributes. Returns `None` if the name leads to no damaged inode, or no
+    /// longer.
+    pub fn lookup_damaged<'a>(
+        &'a self,
+        parent: Ino,
+        name: &'a [u8],
+    ) -> BoxFuture<'a, Result<Option<Attributes>>> {
         Box::pin(async move {
             check_name(name)?;
             let mut locks = Locks::new([(parent.object(), Mode::Shared)]);
@@ -149,8 +181,17 @@ impl FileSystem {
                     locks.retry(work);
                     continue;
                 };
-                let Some(entry) = resolved.damaged.first() else { return Ok(None) };
-                let inode = Inode::new(entry.ino, entry.generation, entry.kind.mode_bits(), 0, 0, Time::default());
+                let Some(entry) = resolved.damaged.first() else {
+                    return Ok(None);
+                };
+                let inode = Inode::new(
+                    entry.ino,
+                    entry.generation,
+                    entry.kind.mode_bits(),
+                    0,
+                    0,
+                    Time::default(),
+                );
                 return Ok(Some(inode.attributes()));
             }
         })
@@ -185,17 +226,25 @@ impl FileSystem {
 
     /// Whether an inode holds the accounts of the quotas, and so is no file of a user.
     pub fn is_quota_file(&self, ino: Ino) -> BoxFuture<'_, bool> {
-        Box::pin(async move { self.for_look_up().inode(ino).await.is_ok_and(|inode| inode.is_quota_file()) })
+        Box::pin(async move {
+            self.for_look_up()
+                .inode(ino)
+                .await
+                .is_ok_and(|inode| inode.is_quota_file())
+        })
     }
 
-    /// One of an inode's paths, relative to the root directory and without a leading slash. Returns `None` if the inode has
-    /// no name. Use it only in messages, since the path can change at any time.
+    /// One of an inode's paths, relative to the root directory and without a leading slash. Returns
+    /// `None` if the inode has no name. Use it only in messages, since the path can change at any
+    /// time.
     pub fn path_of(&self, ino: Ino) -> BoxFuture<'_, Result<Option<Vec<u8>>>> {
         Box::pin(async move {
             let mut names = Vec::new();
             let (mut at, fs) = (ino, self.for_look_up());
             while at != self.root() {
-                let Some((dir, name)) = fs.name_of(at).await? else { return Ok(None) };
+                let Some((dir, name)) = fs.name_of(at).await? else {
+                    return Ok(None);
+                };
                 names.push(name);
                 if names.len() > DEPTH_MAX {
                     return Ok(None);
@@ -207,7 +256,8 @@ impl FileSystem {
         })
     }
 
-    /// The last known path of an inode. Directories along it may be damaged. An unknown name shows as `#` and the inode number.
+    /// The last known path of an inode. Directories along it may be damaged. An unknown name shows
+    /// as `#` and the inode number.
     pub fn likely_path_of(&self, ino: Ino) -> BoxFuture<'_, Option<Vec<u8>>> {
         Box::pin(async move {
             let mut names = Vec::new();
@@ -220,7 +270,9 @@ impl FileSystem {
                     Ok(Some((dir, name))) => (dir, Some(name)),
                     _ => self.remembered_names(at).await.ok()?.into_iter().next()?,
                 };
-                names.push(name.map_or_else(|| format!("#{}", at.0).into_bytes(), |name| name.to_vec()));
+                names.push(
+                    name.map_or_else(|| format!("#{}", at.0).into_bytes(), |name| name.to_vec()),
+                );
                 at = dir;
             }
             names.reverse();
@@ -228,12 +280,16 @@ impl FileSystem {
         })
     }
 
-    /// The directories that an inode's parent records point to, with the names that the inode has kept.
+    /// The directories that an inode's parent records point to, with the names that the inode has
+    /// kept.
     pub fn remembered_names(&self, ino: Ino) -> BoxFuture<'_, Result<Vec<RememberedName>>> {
         Box::pin(async move {
             let records = self.records(ino).await?;
             let inode = self.inode(ino).await?;
-            Ok(records.into_iter().map(|record| (Ino(record.dir), inode.name_of(record).cloned())).collect())
+            Ok(records
+                .into_iter()
+                .map(|record| (Ino(record.dir), inode.name_of(record).cloned()))
+                .collect())
         })
     }
 
@@ -247,7 +303,11 @@ impl FileSystem {
                 continue;
             }
             let (bucket, _) = directory::bucket(source, &inode, record.hash).await?;
-            if let Some(entry) = bucket.entries.into_iter().find(|e| e.ino == ino && e.seq == record.seq) {
+            if let Some(entry) = bucket
+                .entries
+                .into_iter()
+                .find(|e| e.ino == ino && e.seq == record.seq)
+            {
                 return Ok(Some((dir, entry.name)));
             }
         }
@@ -276,7 +336,10 @@ impl FileSystem {
             Body::Inline(target) => target.clone(),
             _ => {
                 let chunks = btree::range(source, &inode, 0, 64).await?;
-                chunks.iter().flat_map(|(_, chunk)| chunk.iter().copied()).collect()
+                chunks
+                    .iter()
+                    .flat_map(|(_, chunk)| chunk.iter().copied())
+                    .collect()
             }
         };
         Ok((target, self.access(&inode)))

@@ -44,12 +44,12 @@ impl NewNode<'_> {
 }
 
 impl FileSystem {
-    /// Creates an inode with a name. `mode` holds the permission bits. The directory's default list limits them, or the
-    /// caller's umask if there is no such list.
+    /// Creates an inode with a name. `mode` holds the permission bits. The directory's default list
+    /// limits them, or the caller's umask if there is no such list.
     ///
     /// # Errors
-    /// `Exists`, `NotFound` (the directory was removed), `NotDirectory`, `NameTooLong`, `NoSpace`, `TooManyLinks`, `Stale`,
-    /// those of the disk.
+    /// `Exists`, `NotFound` (the directory was removed), `NotDirectory`, `NameTooLong`, `NoSpace`,
+    /// `TooManyLinks`, `Stale`, those of the disk.
     pub fn make<'a>(
         &'a self,
         caller: &'a Caller,
@@ -71,11 +71,19 @@ impl FileSystem {
                     return Err(FsError::NotFound);
                 }
             }
-            self.again(|| self.try_make(caller, parent, name, node, mode)).await
+            self.again(|| self.try_make(caller, parent, name, node, mode))
+                .await
         })
     }
 
-    async fn try_make(&self, caller: &Caller, parent: Ino, name: &[u8], node: NewNode<'_>, mode: u32) -> Result<Attributes> {
+    async fn try_make(
+        &self,
+        caller: &Caller,
+        parent: Ino,
+        name: &[u8],
+        node: NewNode<'_>,
+        mode: u32,
+    ) -> Result<Attributes> {
         let mut locks = Locks::new([(parent.object(), Mode::Exclusive)]);
         loop {
             let mut work = self.begin(&mut locks).await?;
@@ -89,12 +97,24 @@ impl FileSystem {
             }
             let now = self.now();
             let is_directory = node.kind() == FileKind::Directory;
-            let (mut inode, _adopted) = self.new_inode(&mut work, caller, parent, node.kind(), mode, now).await?;
+            let (mut inode, _adopted) = self
+                .new_inode(&mut work, caller, parent, node.kind(), mode, now)
+                .await?;
             let ino = inode.ino;
             let seq = resolved.counter + 1;
-            inode.add_record(Parent { dir: parent.0, hash: resolved.hash, seq }, name);
+            inode.add_record(
+                Parent {
+                    dir: parent.0,
+                    hash: resolved.hash,
+                    seq,
+                },
+                name,
+            );
             match node {
-                NewNode::Special { rdev, kind: FileKind::CharDevice | FileKind::BlockDevice } => inode.rdev = rdev,
+                NewNode::Special {
+                    rdev,
+                    kind: FileKind::CharDevice | FileKind::BlockDevice,
+                } => inode.rdev = rdev,
                 NewNode::Symlink(target) => {
                     inode.size = target.len() as u64;
                     if target.len() <= BODY_LEN {
@@ -119,7 +139,9 @@ impl FileSystem {
             let mut bucket = resolved.bucket.clone();
             resolved.settle(&mut bucket);
             bucket.add(Entry::new(&inode, seq, false, name))?;
-            let entry = work.put(parent, resolved.hash, &bucket, seq, &after).await?;
+            let entry = work
+                .put(parent, resolved.hash, &bucket, seq, &after)
+                .await?;
             work.after_entry(parent, now, 0, entry)?;
             let entry_block = work.tx.block_of(entry);
             let _held = work.commit().await?;
@@ -128,20 +150,39 @@ impl FileSystem {
         }
     }
 
-    /// Creates a file without a name and opens it (`O_TMPFILE`). The last close frees the file, unless `link` has given it
-    /// a name. It gets the owner, group and permissions that any new file in this directory gets.
+    /// Creates a file without a name and opens it (`O_TMPFILE`). The last close frees the file,
+    /// unless `link` has given it a name. It gets the owner, group and permissions that any new
+    /// file in this directory gets.
     ///
     /// # Errors
-    /// `NotFound` (the directory was removed), `NotDirectory`, `NoSpace`, `Stale`, those of the disk.
-    pub fn make_nameless<'a>(&'a self, caller: &'a Caller, parent: Ino, mode: u32) -> BoxFuture<'a, Result<Attributes>> {
-        Box::pin(async move { self.again(|| self.try_make_nameless(caller, parent, mode)).await })
+    /// `NotFound` (the directory was removed), `NotDirectory`, `NoSpace`, `Stale`, those of the
+    /// disk.
+    pub fn make_nameless<'a>(
+        &'a self,
+        caller: &'a Caller,
+        parent: Ino,
+        mode: u32,
+    ) -> BoxFuture<'a, Result<Attributes>> {
+        Box::pin(async move {
+            self.again(|| self.try_make_nameless(caller, parent, mode))
+                .await
+        })
     }
 
-    async fn try_make_nameless(&self, caller: &Caller, parent: Ino, mode: u32) -> Result<Attributes> {
-        let mut work = self.begin(&mut Locks::new([(parent.object(), Mode::Shared)])).await?;
+    async fn try_make_nameless(
+        &self,
+        caller: &Caller,
+        parent: Ino,
+        mode: u32,
+    ) -> Result<Attributes> {
+        let mut work = self
+            .begin(&mut Locks::new([(parent.object(), Mode::Shared)]))
+            .await?;
         work.load_dir(parent).await?;
         let now = self.now();
-        let (mut inode, _adopted) = self.new_inode(&mut work, caller, parent, FileKind::File, mode, now).await?;
+        let (mut inode, _adopted) = self
+            .new_inode(&mut work, caller, parent, FileKind::File, mode, now)
+            .await?;
         let dir = work.inodes.get(&parent).ok_or(FsError::Stale)?;
         let inherited = xattr::inherit(&mut work.tx, dir, &mut inode, caller.umask).await?;
         inode.write(&mut work.tx, &inherited.after);
@@ -151,8 +192,8 @@ impl FileSystem {
         Ok(inode.attributes())
     }
 
-    /// Creates an inode in memory and adopts its token. It gets the owner and group of new inodes in this directory. The
-    /// caller must hold the directory's token.
+    /// Creates an inode in memory and adopts its token. It gets the owner and group of new inodes
+    /// in this directory. The caller must hold the directory's token.
     async fn new_inode(
         &self,
         work: &mut Work<'_>,
@@ -165,19 +206,30 @@ impl FileSystem {
         work.inode(parent)?.refuse_if(self.forbidding(IMMUTABLE))?;
         let is_directory = kind == FileKind::Directory;
         // Spread directories over the mirrors, and keep files near their directory.
-        let near = if is_directory { None } else { Some(parent.block()) };
+        let near = if is_directory {
+            None
+        } else {
+            Some(parent.block())
+        };
         let ino = Ino(work.tx.alloc(near, 1).await?.start.pack());
         let adopted = self.disk().adopt(ino.object());
         self.forget_names(ino);
         let dir = work.inode(parent)?;
         let (mut gid, mut mode) = (caller.gid, kind.mode_bits() | mode & 0o7777);
         if dir.mode & libc::S_ISGID != 0 {
-            // In a set-group-id directory, new inodes get the directory's group. New directories also get the bit.
+            // In a set-group-id directory, new inodes get the directory's group. New directories
+            // also get the bit.
             gid = dir.gid;
             if is_directory {
                 mode |= libc::S_ISGID;
             }
         }
-        Ok((Inode { project: dir.project, ..Inode::new(ino, self.next_generation(), mode, caller.uid, gid, now) }, adopted))
+        Ok((
+            Inode {
+                project: dir.project,
+                ..Inode::new(ino, self.next_generation(), mode, caller.uid, gid, now)
+            },
+            adopted,
+        ))
     }
 }

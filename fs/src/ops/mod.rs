@@ -1,29 +1,35 @@
 //! `FileSystem`: the file operations, one source file per family.
 //!
-//! Every operation has the same shape. It takes tokens and reads. If it finds that it needs more tokens, it waits for them, and
-//! reads again (`Locks`, `Work`). Then it builds one transaction and commits it. If that wait lasts too long, it drops all tokens
-//! and takes the larger set in order. So operations neither starve nor deadlock.
+//! Every operation has the same shape. It takes tokens and reads. If it finds that it needs more
+//! tokens, it waits for them, and reads again (`Locks`, `Work`). Then it builds one transaction and
+//! commits it. If that wait lasts too long, it drops all tokens and takes the larger set in order.
+//! So operations neither starve nor deadlock.
 //!
-//! Names follow sixteen rules, which `tests::crash` checks. Comments cite a rule's number where the code follows the rule:
+//! Names follow sixteen rules, which `tests::crash` checks. Comments cite a rule's number where the
+//! code follows the rule:
 //!
 //! 1. The counter of sequence numbers lives in the entry block and is written with the entry.
-//! 2. LOOKUP judges all candidates of a name. A listing does so only for a name that has a flagged entry or several candidates.
+//! 2. LOOKUP judges all candidates of a name. A listing does so only for a name that has a flagged
+//!    entry or several candidates.
 //! 3. Create: write the inode, then an unflagged entry.
 //! 4. Link: write a flagged entry, then add the inode's record (commit), then clear the flag.
 //! 5. Unlink: remove all candidates in one block write, then the record of each of their inodes.
-//! 6. Rename: flag the old entry and write the new one flagged. Swap the inode's record (commit). Remove the old entry.
-//!    Remove the displaced entry and clear the new one's flag in one write. Then remove the displaced inode's record.
+//! 6. Rename: flag the old entry and write the new one flagged. Swap the inode's record (commit).
+//!    Remove the old entry. Remove the displaced entry and clear the new one's flag in one write.
+//!    Then remove the displaced inode's record.
 //! 7. The first write of an entry block for a name drops the losing candidates of the name.
 //! 8. Clean-up is part of the operation. Only its write to the disks is lazy.
 //! 9. An inode's commit goes after the entry blocks of its names.
 //! 10. The write that removes an entry goes after the entry's inode.
 //! 11. The commit of a rename goes after the displaced inode.
 //! 12. A freed block is reused only when the free is durable (the disk ensures this).
-//! 13. fsync of a file flushes its inode and the entry blocks of its names. fsync of a directory flushes its blocks.
-//! 14. Before a token goes to another node, the closure of what it protects is flushed (the disk ensures this).
+//! 13. fsync of a file flushes its inode and the entry blocks of its names. fsync of a directory
+//!     flushes its blocks.
+//! 14. Before a token goes to another node, the closure of what it protects is flushed (the disk
+//!     ensures this).
 //! 15. Versions of a block are coalesced only where the order allows it (the disk ensures this).
-//! 16. The collector settles names. It gives a name to an inode that has records but no entry, and drops records without an
-//!     entry. It frees an inode that has no record and is not open.
+//! 16. The collector settles names. It gives a name to an inode that has records but no entry, and
+//!     drops records without an entry. It frees an inode that has no record and is not open.
 //!
 //! Excludes: file data and extended attributes (`data`, `xattr`), the kernel (`fuse`).
 
@@ -167,16 +173,22 @@ pub struct State {
     dead_directories: OnceLock<Box<DeadDirectories>>,
 }
 
-/// Lists the removed directories that a kernel of this node still holds, for example as a working directory. Linux refuses all
-/// names in such an inode for good, so a restore must not revive it.
+/// Lists the removed directories that a kernel of this node still holds, for example as a working
+/// directory. Linux refuses all names in such an inode for good, so a restore must not revive it.
 pub type DeadDirectories = dyn Fn() -> Vec<Ino> + Send + Sync;
 
-/// Receives the attributes of an inode when this node has removed the inode's last name, and again when this node sets its
-/// attributes later. The caller holds the inode's token, so the function must return at once.
+/// Receives the attributes of an inode when this node has removed the inode's last name, and again
+/// when this node sets its attributes later. The caller holds the inode's token, so the function
+/// must return at once.
 pub type OnRemoval = dyn Fn(&Attributes) + Send + Sync;
 
 pub(crate) fn first_block(disk: &dyn Disk) -> Result<BlockNo> {
-    let first = disk.mirrors().into_iter().map(|(mirror, _)| mirror).min().ok_or(FsError::NoSpace)?;
+    let first = disk
+        .mirrors()
+        .into_iter()
+        .map(|(mirror, _)| mirror)
+        .min()
+        .ok_or(FsError::NoSpace)?;
     Ok(BlockNo::new(first, 0))
 }
 
@@ -190,14 +202,17 @@ async fn spare_superblock(disk: &dyn Disk, root: Ino) -> Option<Superblock> {
 }
 
 impl FileSystem {
-    /// Creates an empty file system: the superblock and the root directory. Both are durable on return.
+    /// Creates an empty file system: the superblock and the root directory. Both are durable on
+    /// return.
     pub fn format<'a>(disk: &'a dyn Disk, params: &'a FormatParams) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let block = first_block(disk)?;
             let root = root_after(block);
             let object = ObjectId::Inode(block.pack());
             disk.admit().await?;
-            let _tokens = disk.acquire(&[(object, Mode::Exclusive), (root.object(), Mode::Exclusive)]).await?;
+            let _tokens = disk
+                .acquire(&[(object, Mode::Exclusive), (root.object(), Mode::Exclusive)])
+                .await?;
             let superblock = Superblock {
                 uuid: params.uuid,
                 hash_key: params.hash_key,
@@ -206,26 +221,46 @@ impl FileSystem {
                 label: params.label.clone(),
                 features: FEATURES_KNOWN,
             };
-            let (generation, mode) = (params.now.as_nanos().max(1), 0o040_000 | params.mode & 0o7777);
+            let (generation, mode) = (
+                params.now.as_nanos().max(1),
+                0o040_000 | params.mode & 0o7777,
+            );
             let mut inode = Inode::new(root, generation, mode, params.uid, params.gid, params.now);
             // The root's only parent record names the root itself. No entry leads to it.
-            inode.parents.push(Parent { dir: root.0, hash: 0, seq: 0 });
+            inode.parents.push(Parent {
+                dir: root.0,
+                hash: 0,
+                seq: 0,
+            });
             inode.links = 1;
             inode.spare = superblock.spare();
             let mut tx = Transaction::new(disk);
             let write = inode.write(&mut tx, &[]);
-            let tag = Tag { kind: Kind::Super, owner: 0, offset: 0, birth: 0 };
-            tx.write(object, block, Bytes::from(superblock.encode(block)), tag, &[sld::After::Write(write)]);
+            let tag = Tag {
+                kind: Kind::Super,
+                owner: 0,
+                offset: 0,
+                birth: 0,
+            };
+            tx.write(
+                object,
+                block,
+                Bytes::from(superblock.encode(block)),
+                tag,
+                &[sld::After::Write(write)],
+            );
             tx.commit().await?;
             disk.flush(&[FlushTarget::All]).await?;
             Ok(())
         })
     }
 
-    /// Opens the file system on a disk. Needs only the superblock, so that a repair can rebuild the root directory.
+    /// Opens the file system on a disk. Needs only the superblock, so that a repair can rebuild the
+    /// root directory.
     ///
     /// # Errors
-    /// `Corrupt` if the disk has no file system; `TooNew` if a newer version made it; those of the disk.
+    /// `Corrupt` if the disk has no file system; `TooNew` if a newer version made it; those of the
+    /// disk.
     pub fn mount(disk: Arc<dyn Disk>, clock: Clock) -> BoxFuture<'static, Result<FileSystem>> {
         Box::pin(async move {
             let block = first_block(&*disk)?;
@@ -236,7 +271,9 @@ impl FileSystem {
             let superblock = match read {
                 Err(error) if error.is_damage() => {
                     tracing::error!(%error, "the superblock is damaged; trying its spare in the root directory");
-                    spare_superblock(&*disk, root_after(block)).await.ok_or(error)?
+                    spare_superblock(&*disk, root_after(block))
+                        .await
+                        .ok_or(error)?
                 }
                 read => read?,
             };
@@ -249,28 +286,44 @@ impl FileSystem {
         Box::pin(async move {
             match self.for_look_up().inode(self.root()).await?.is_directory() {
                 true => Ok(()),
-                false => Err(FsError::corrupt(self.root().block(), "the root is not a directory")),
+                false => Err(FsError::corrupt(
+                    self.root().block(),
+                    "the root is not a directory",
+                )),
             }
         })
     }
 
-    /// Opens a file system that may be damaged anywhere, to read the intact parts. Without the superblock, names can be listed
-    /// but not looked up.
+    /// Opens a file system that may be damaged anywhere, to read the intact parts. Without the
+    /// superblock, names can be listed but not looked up.
     pub fn open_damaged(disk: Arc<dyn Disk>, clock: Clock) -> BoxFuture<'static, FileSystem> {
         Box::pin(async move {
             let block = first_block(&*disk).unwrap_or(BlockNo::new(MirrorId(0), 0));
             let object = ObjectId::Inode(block.pack());
-            let superblock = match disk.read(object, block).await.ok().and_then(|bytes| Superblock::decode(&bytes, block).ok()) {
+            let superblock = match disk
+                .read(object, block)
+                .await
+                .ok()
+                .and_then(|bytes| Superblock::decode(&bytes, block).ok())
+            {
                 None => spare_superblock(&*disk, root_after(block)).await,
                 intact => intact,
             };
             let root = root_after(block).0;
-            let superblock = superblock.unwrap_or_else(|| Superblock { root, ..Superblock::default() });
+            let superblock = superblock.unwrap_or_else(|| Superblock {
+                root,
+                ..Superblock::default()
+            });
             FileSystem::new(disk, object, superblock, clock)
         })
     }
 
-    fn new(disk: Arc<dyn Disk>, whole: ObjectId, superblock: Superblock, clock: Clock) -> FileSystem {
+    fn new(
+        disk: Arc<dyn Disk>,
+        whole: ObjectId,
+        superblock: Superblock,
+        clock: Clock,
+    ) -> FileSystem {
         let state = State {
             hash: NameHash::new(&superblock.hash_key),
             whole,
@@ -292,13 +345,25 @@ impl FileSystem {
             on_removal: OnceLock::new(),
             dead_directories: OnceLock::new(),
         };
-        let look_up = disk.for_purpose(Purpose::LookUp).unwrap_or_else(|| disk.clone());
-        FileSystem { disk, look_up, state: Arc::new(state), call: None }
+        let look_up = disk
+            .for_purpose(Purpose::LookUp)
+            .unwrap_or_else(|| disk.clone());
+        FileSystem {
+            disk,
+            look_up,
+            state: Arc::new(state),
+            call: None,
+        }
     }
 
     /// The same file system on another disk.
     pub(crate) fn on(&self, disk: impl Disk) -> FileSystem {
-        FileSystem::new(Arc::new(disk), self.whole, self.superblock.clone(), self.clock.clone())
+        FileSystem::new(
+            Arc::new(disk),
+            self.whole,
+            self.superblock.clone(),
+            self.clock.clone(),
+        )
     }
 
     /// Sets the function to call when an inode has lost its last name. It can be set only once.
@@ -315,7 +380,10 @@ impl FileSystem {
 
     /// See [`DeadDirectories`].
     pub fn dead_directories(&self) -> Vec<Ino> {
-        self.dead_directories.get().map(|list| list()).unwrap_or_default()
+        self.dead_directories
+            .get()
+            .map(|list| list())
+            .unwrap_or_default()
     }
 
     /// Inode number of the root directory.
@@ -323,7 +391,8 @@ impl FileSystem {
         Ino(self.superblock.root)
     }
 
-    /// The object that stands for the file system as a whole in notices to other nodes. It is that of the superblock.
+    /// The object that stands for the file system as a whole in notices to other nodes. It is that
+    /// of the superblock.
     pub fn whole(&self) -> ObjectId {
         self.whole
     }
@@ -346,11 +415,20 @@ impl FileSystem {
     /// The same file system with the same state, for work to which the disk applies other rules.
     #[must_use]
     pub fn for_purpose(&self, purpose: Purpose) -> FileSystem {
-        let disk = self.disk.for_purpose(purpose).unwrap_or_else(|| self.shared_disk());
-        FileSystem { look_up: disk.clone(), disk, state: self.state.clone(), call: self.call.clone() }
+        let disk = self
+            .disk
+            .for_purpose(purpose)
+            .unwrap_or_else(|| self.shared_disk());
+        FileSystem {
+            look_up: disk.clone(),
+            disk,
+            state: self.state.clone(),
+            call: self.call.clone(),
+        }
     }
 
-    /// The same file system for an operation that wants only names and attributes. See [`Purpose::LookUp`].
+    /// The same file system for an operation that wants only names and attributes. See
+    /// [`Purpose::LookUp`].
     pub(crate) fn for_look_up(&self) -> FileSystem {
         FileSystem {
             disk: self.look_up.clone(),
@@ -360,7 +438,8 @@ impl FileSystem {
         }
     }
 
-    /// The same file system for one request of a program. Its operations follow the rules of its [`Call`].
+    /// The same file system for one request of a program. Its operations follow the rules of its
+    /// [`Call`].
     #[must_use]
     pub fn for_call(&self, mount: Option<MountId>) -> FileSystem {
         FileSystem {
@@ -373,7 +452,10 @@ impl FileSystem {
 
     /// The same file system for a restore.
     pub(crate) fn for_restore(&self) -> FileSystem {
-        FileSystem { call: Some(Arc::new(Call::of_restore())), ..self.clone() }
+        FileSystem {
+            call: Some(Arc::new(Call::of_restore())),
+            ..self.clone()
+        }
     }
 
     fn is_restore(&self) -> bool {
@@ -400,11 +482,16 @@ impl FileSystem {
     }
 
     pub(crate) fn transaction(&self) -> Transaction<'_> {
-        Transaction::charged(self.disk(), self.superblock.features, &self.shares, self.call())
+        Transaction::charged(
+            self.disk(),
+            self.superblock.features,
+            &self.shares,
+            self.call(),
+        )
     }
 
-    /// Takes tokens, without waiting if this node can have them at once. An operation that changes something must call
-    /// `disk().admit()` first.
+    /// Takes tokens, without waiting if this node can have them at once. An operation that changes
+    /// something must call `disk().admit()` first.
     pub(crate) async fn tokens(&self, wants: &[Want]) -> Result<TokenSet> {
         match self.disk.try_acquire(wants) {
             Some(tokens) => Ok(tokens),
@@ -415,7 +502,8 @@ impl FileSystem {
     /// Reads an inode. The caller must hold its token.
     pub(crate) async fn load(&self, source: Source<'_>, ino: Ino) -> Result<Inode> {
         let inode = load(source, ino).await?;
-        self.call().map_or(Ok(()), |call| call.check_generation(ino, inode.generation))?;
+        self.call()
+            .map_or(Ok(()), |call| call.check_generation(ino, inode.generation))?;
         Ok(inode)
     }
 
@@ -446,12 +534,16 @@ impl FileSystem {
         loaded
     }
 
-    /// Returns a generation for a new inode. It is greater than any that this node has assigned. It is also close to the
-    /// time in nanoseconds, so that it differs from those that other nodes gave to the same block before.
+    /// Returns a generation for a new inode. It is greater than any that this node has assigned. It
+    /// is also close to the time in nanoseconds, so that it differs from those that other nodes
+    /// gave to the same block before.
     pub(crate) fn next_generation(&self) -> u64 {
         let now = self.now().as_nanos().max(1);
         let update = |last: u64| Some(now.max(last + 1));
-        match self.generation.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update) {
+        match self
+            .generation
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, update)
+        {
             Ok(last) | Err(last) => now.max(last + 1),
         }
     }

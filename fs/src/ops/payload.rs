@@ -1,20 +1,23 @@
-//! Data in transit: bytes to write, and bytes that were read. Whole blocks travel without being copied.
+//! Data in transit: bytes to write, and bytes that were read. Whole blocks travel without being
+//! copied.
 //!
-//! Programs can change pages through mappings. The kernel writes such a page back as a whole, even if a program has changed
-//! only one byte, and the other bytes are as old as the page. So these pages come with their *twins*: what the pages held
-//! when the kernel got them. Only bytes that differ from the twin are written. (Carter, Bennett, Zwaenepoel: Implementation
-//! and Performance of Munin, SOSP 1991.)
+//! Programs can change pages through mappings. The kernel writes such a page back as a whole, even
+//! if a program has changed only one byte, and the other bytes are as old as the page. So these
+//! pages come with their *twins*: what the pages held when the kernel got them. Only bytes that
+//! differ from the twin are written. (Carter, Bennett, Zwaenepoel: Implementation and Performance
+//! of Munin, SOSP 1991.)
 
 use bytes::Bytes;
 use cluster::BLOCK_SIZE;
 use cluster::buffer::Buffer;
 use sld::{RUN_MIN, ZEROS};
 
-/// From this length on, blocks share a buffer. Otherwise each has its own, because one may outlive the others.
+/// From this length on, blocks share a buffer. Otherwise each has its own, because one may outlive
+/// the others.
 const RUN_BYTES: usize = RUN_MIN as usize * BLOCK_SIZE;
 
-/// Bytes to write, split at the block boundaries of the file. The split does not fit if the bytes are written at a different
-/// offset than planned.
+/// Bytes to write, split at the block boundaries of the file. The split does not fit if the bytes
+/// are written at a different offset than planned.
 #[derive(Clone, Debug, Default)]
 pub struct Payload {
     parts: Vec<Bytes>,
@@ -30,30 +33,50 @@ pub struct Payload {
 pub struct Twin {
     /// The page.
     pub bytes: Bytes,
-    /// From this offset on, the kernel may have zeroed the page since, because another node truncated the file there. So
-    /// zeros from here on do not count as changes by a program.
+    /// From this offset on, the kernel may have zeroed the page since, because another node
+    /// truncated the file there. So zeros from here on do not count as changes by a program.
     #[serde(rename = "cut")]
     pub truncated_at: usize,
-    /// Earlier contents of the page, if a write-back of it was lost. Where the file has these bytes (again), the page is written
-    /// even without a new change. A program that gets the error stores the same bytes once more, and those equal the twin.
+    /// Earlier contents of the page, if a write-back of it was lost. Where the file has these bytes
+    /// (again), the page is written even without a new change. A program that gets the error stores
+    /// the same bytes once more, and those equal the twin.
     pub lost: Option<Bytes>,
 }
 
 impl Twin {
     /// The twin of a page that nothing has touched.
     pub fn new(bytes: Bytes) -> Self {
-        Twin { bytes, truncated_at: BLOCK_SIZE, lost: None }
+        Twin {
+            bytes,
+            truncated_at: BLOCK_SIZE,
+            lost: None,
+        }
     }
 
-    /// Applies the changes that programs have made in the page `new` to `old`, the current contents of the file.
+    /// Applies the changes that programs have made in the page `new` to `old`, the current contents
+    /// of the file.
     fn merge(&self, new: &[u8], old: &[u8]) -> Bytes {
-        let stored = new.iter().zip(&self.bytes).zip(old).map(|((new, twin), old)| if new == twin { *old } else { *new });
+        let stored = new
+            .iter()
+            .zip(&self.bytes)
+            .zip(old)
+            .map(|((new, twin), old)| if new == twin { *old } else { *new });
         let mut merged: Vec<u8> = stored.collect();
         let before = self.lost.as_deref().unwrap_or_default();
-        for (at, _) in before.iter().enumerate().take(merged.len()).filter(|(at, before)| old[*at] == **before) {
+        for (at, _) in before
+            .iter()
+            .enumerate()
+            .take(merged.len())
+            .filter(|(at, before)| old[*at] == **before)
+        {
             merged[at] = new[at];
         }
-        for (at, merged) in merged.iter_mut().enumerate().skip(self.truncated_at).filter(|(at, _)| new[*at] == 0) {
+        for (at, merged) in merged
+            .iter_mut()
+            .enumerate()
+            .skip(self.truncated_at)
+            .filter(|(at, _)| new[*at] == 0)
+        {
             *merged = old[at];
         }
         Bytes::from(merged)
@@ -70,13 +93,15 @@ impl Payload {
         if rest.len() >= RUN_BYTES {
             payload.push(Buffer::joined(&[rest]).freeze());
         } else {
-            rest.chunks(BLOCK_SIZE).for_each(|block| payload.push(Bytes::copy_from_slice(block)));
+            rest.chunks(BLOCK_SIZE)
+                .for_each(|block| payload.push(Bytes::copy_from_slice(block)));
         }
         payload
     }
 
-    /// Adds the twins of the blocks. The payload must consist of whole blocks, except for the last one. Only bytes that
-    /// differ from a block's twin will be written. A block without a twin is written as a whole.
+    /// Adds the twins of the blocks. The payload must consist of whole blocks, except for the last
+    /// one. Only bytes that differ from a block's twin will be written. A block without a twin is
+    /// written as a whole.
     #[must_use]
     pub fn with_twins(mut self, twins: Vec<Option<Twin>>) -> Self {
         self.twins = twins;
@@ -88,13 +113,17 @@ impl Payload {
         self.twins.iter().any(Option::is_some)
     }
 
-    /// Merges `len` bytes of this payload, from `at` on, with the current contents `old`. `at` must be a block boundary.
+    /// Merges `len` bytes of this payload, from `at` on, with the current contents `old`. `at` must
+    /// be a block boundary.
     pub(super) fn merge(&self, at: u64, len: u64, old: &Payload) -> Payload {
         let mut merged = Payload::default();
         while merged.len < len {
             let (position, len) = (merged.len, (len - merged.len).min(BLOCK_SIZE as u64));
             let new = self.piece(at + position, len);
-            let twin = self.twins.get(((at + position) / BLOCK_SIZE as u64) as usize).and_then(Option::as_ref);
+            let twin = self
+                .twins
+                .get(((at + position) / BLOCK_SIZE as u64) as usize)
+                .and_then(Option::as_ref);
             merged.push(match twin {
                 Some(twin) => twin.merge(&new, &old.piece(position, len)),
                 None => new,
@@ -121,9 +150,13 @@ impl Payload {
         self.len == 0
     }
 
-    /// Returns some of the bytes, without copying if they are one part, or a run within one. Bytes beyond the end are zeros.
+    /// Returns some of the bytes, without copying if they are one part, or a run within one. Bytes
+    /// beyond the end are zeros.
     pub fn piece(&self, at: u64, len: u64) -> Bytes {
-        let mut index = self.begins.partition_point(|begin| *begin <= at).saturating_sub(1);
+        let mut index = self
+            .begins
+            .partition_point(|begin| *begin <= at)
+            .saturating_sub(1);
         if let (Some(begin), Some(part)) = (self.begins.get(index), self.parts.get(index))
             && (part.len() as u64 == len || len >= RUN_BYTES as u64)
             && let Some(piece) = part.get((at - begin) as usize..(at - begin + len) as usize)
@@ -133,7 +166,9 @@ impl Payload {
         let mut piece = Vec::with_capacity(len as usize);
         let mut skip = at - self.begins.get(index).copied().unwrap_or(at);
         while (piece.len() as u64) < len {
-            let Some(part) = self.parts.get(index) else { break };
+            let Some(part) = self.parts.get(index) else {
+                break;
+            };
             let from = (skip as usize).min(part.len());
             let want = (len as usize - piece.len()).min(part.len() - from);
             piece.extend_from_slice(&part[from..from + want]);
@@ -156,7 +191,11 @@ pub struct FileData {
 impl FileData {
     /// No bytes yet, of this version of a file.
     pub fn new(version: u64) -> Self {
-        FileData { parts: Vec::new(), len: 0, version }
+        FileData {
+            parts: Vec::new(),
+            len: 0,
+            version,
+        }
     }
 
     /// Appends bytes.
@@ -195,7 +234,11 @@ impl FileData {
         if let [one] = self.parts.as_slice() {
             return one.clone();
         }
-        if self.len < RUN_BYTES as u64 { self.parts.concat().into() } else { Buffer::joined(&self.parts).freeze() }
+        if self.len < RUN_BYTES as u64 {
+            self.parts.concat().into()
+        } else {
+            Buffer::joined(&self.parts).freeze()
+        }
     }
 
     /// Converts the bytes for a write to another place.
@@ -215,30 +258,58 @@ mod tests {
     #[test]
     fn only_changed_bytes_are_written() {
         let page = |byte| vec![byte; BLOCK_SIZE];
-        let (mut new, mut old) = ([page(1), page(1), page(1), page(1)].concat(), [page(2), page(1), page(3)].concat());
-        (new[BLOCK_SIZE + 5], new[2 * BLOCK_SIZE], old[BLOCK_SIZE + 9]) = (7, 8, 9);
+        let (mut new, mut old) = (
+            [page(1), page(1), page(1), page(1)].concat(),
+            [page(2), page(1), page(3)].concat(),
+        );
+        (
+            new[BLOCK_SIZE + 5],
+            new[2 * BLOCK_SIZE],
+            old[BLOCK_SIZE + 9],
+        ) = (7, 8, 9);
         old.push(4);
         let twin = Some(Twin::new(Bytes::from(page(1))));
-        let payload = Payload::new(0, &new).with_twins(vec![None, twin.clone(), twin.clone(), twin]);
+        let payload =
+            Payload::new(0, &new).with_twins(vec![None, twin.clone(), twin.clone(), twin]);
         let merged = payload.merge(0, old.len() as u64, &Payload::new(0, &old));
         let mut right = [page(1), page(1), page(3), vec![4]].concat();
-        (right[BLOCK_SIZE + 5], right[BLOCK_SIZE + 9], right[2 * BLOCK_SIZE]) = (7, 9, 8);
+        (
+            right[BLOCK_SIZE + 5],
+            right[BLOCK_SIZE + 9],
+            right[2 * BLOCK_SIZE],
+        ) = (7, 9, 8);
         assert!(merged.piece(0, merged.len()) == right);
-        let later = payload.merge(2 * BLOCK_SIZE as u64, BLOCK_SIZE as u64 + 1, &Payload::new(0, &old[2 * BLOCK_SIZE..]));
+        let later = payload.merge(
+            2 * BLOCK_SIZE as u64,
+            BLOCK_SIZE as u64 + 1,
+            &Payload::new(0, &old[2 * BLOCK_SIZE..]),
+        );
         assert!(later.piece(0, later.len()) == right[2 * BLOCK_SIZE..]);
     }
 
     #[test]
     fn lost_pages_are_written_again() {
         let lost = Some(Bytes::from_static(b"...aa."));
-        let twin = Twin { lost, ..Twin::new(Bytes::from_static(b"xxxaax")) };
-        assert_eq!(twin.merge(b"xxSaSx", b".o.aao"), Bytes::from_static(b"xoSaSo"));
+        let twin = Twin {
+            lost,
+            ..Twin::new(Bytes::from_static(b"xxxaax"))
+        };
+        assert_eq!(
+            twin.merge(b"xxSaSx", b".o.aao"),
+            Bytes::from_static(b"xoSaSo")
+        );
     }
 
     #[test]
     fn zeros_after_truncation_are_not_stores() {
-        let twin = Twin { truncated_at: 3, ..Twin::new(Bytes::from_static(b"aaaaaa")) };
-        assert_eq!(twin.merge(b"\0ab\0Sa", b"......"), Bytes::from_static(b"\0.b.S."));
+        let twin = Twin {
+            truncated_at: 3,
+            ..Twin::new(Bytes::from_static(b"aaaaaa"))
+        };
+        assert_eq!(
+            twin.merge(b"\0ab\0Sa", b"......"),
+            Bytes::from_static(b"\0.b.S.")
+        );
     }
 
     #[test]
@@ -247,8 +318,18 @@ mod tests {
         for offset in [0, 1, 4095, 4096, 5000] {
             let payload = Payload::new(offset, &bytes);
             assert_eq!(payload.len(), 20_000);
-            for (at, len) in [(0, 20_000), (0, 1), (4096 - offset % 4096, 4096), (7, 9000), (19_999, 1)] {
-                assert_eq!(payload.piece(at, len), bytes[at as usize..(at + len) as usize], "{offset} {at} {len}");
+            for (at, len) in [
+                (0, 20_000),
+                (0, 1),
+                (4096 - offset % 4096, 4096),
+                (7, 9000),
+                (19_999, 1),
+            ] {
+                assert_eq!(
+                    payload.piece(at, len),
+                    bytes[at as usize..(at + len) as usize],
+                    "{offset} {at} {len}"
+                );
             }
         }
     }

@@ -1,19 +1,26 @@
-//! Frees inodes that have no name left and that no node has open. Each operation frees a bounded number of blocks.
+//! Frees inodes that have no name left and that no node has open. Each operation frees a bounded
+//! number of blocks.
 //!
-//! After a crash between two of these operations, a smaller orphan is left. The collector continues with it.
+//! After a crash between two of these operations, a smaller orphan is left. The collector continues
+//! with it.
 //!
-//! A removal is complete when the name is gone. An inode that is too large to free in the same operation is freed later.
-//! The crate `fuse` does that in the background (`free_in_background`, `free_removed`). Without a background task, the caller
-//! waits until the inode is freed. In both cases a failure does not fail the removal: it leaves an orphan.
+//! A removal is complete when the name is gone. An inode that is too large to free in the same
+//! operation is freed later. The crate `fuse` does that in the background (`free_in_background`,
+//! `free_removed`). Without a background task, the caller waits until the inode is freed. In both
+//! cases a failure does not fail the removal: it leaves an orphan.
 //!
 //! Invariants:
-//! - A job stays in the queue until it is done. So if its task is cancelled half-way, others finish the job.
-//! - Jobs take turns, one at a time. If more than `JOBS_MAX` jobs wait, a caller that adds one also finishes one.
+//! - A job stays in the queue until it is done. So if its task is cancelled half-way, others finish
+//!   the job.
+//! - Jobs take turns, one at a time. If more than `JOBS_MAX` jobs wait, a caller that adds one also
+//!   finishes one.
 
 use super::data::Allowed;
 use super::{FileSystem, Locks};
 use crate::error::{FsError, Result, present};
-use crate::store::format::{ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_NEXT_AT, check_header, get_u64, magic};
+use crate::store::format::{
+    ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_NEXT_AT, check_header, get_u64, magic,
+};
 use crate::store::inode::{Body, FileKind, Ino, Inode, PARTLY_FREED};
 use crate::store::transaction::{Duty, Source, Transaction};
 use crate::store::{btree, extent};
@@ -32,22 +39,28 @@ use tokio::time::timeout;
 pub(crate) const FREE_MAX: usize = 512;
 /// Number of operations in one batch of a job.
 const BATCH_OPERATIONS: usize = 4;
-const SHARE: Share = Share { factor: 6, pause_max: PORTION };
+const SHARE: Share = Share {
+    factor: 6,
+    pause_max: PORTION,
+};
 /// Queue length at which a caller that adds a job must also run one.
 const JOBS_MAX: usize = 1024;
 /// Maximum time that a query of the free space waits for removed files to be freed.
 const MOMENT: Duration = Duration::from_secs(1);
 /// How long an operation that found no space waits for removed files to be freed before it retries.
 const PORTION: Duration = Duration::from_millis(100);
-/// How often an operation above a quota waits so long. The removed files may belong to other accounts.
+/// How often an operation above a quota waits so long. The removed files may belong to other
+/// accounts.
 const PORTIONS_MAX: u32 = 30;
-/// How long another node waits for one step of the freeing. That node may hold a token which the step needs.
+/// How long another node waits for one step of the freeing. That node may hold a token which the
+/// step needs.
 const STEP_TIME_MAX: Duration = Duration::from_secs(3);
 /// Number of times that an operation restarts after the node was cut off in the middle of it.
 const LOST_MAX: u32 = 64;
 /// Polling interval while this node does not know which inodes other nodes have open.
 const UNTIL_KNOWN: Duration = Duration::from_millis(50);
-/// Interval for retrying an operation that found no space while a part of the file system is unreachable.
+/// Interval for retrying an operation that found no space while a part of the file system is
+/// unreachable.
 const UNTIL_BACK: Duration = Duration::from_millis(250);
 
 /// Something to free.
@@ -92,12 +105,18 @@ pub(crate) async fn attribute_blocks(source: Source<'_>, inode: &Inode) -> Resul
     while next != 0 {
         let block = BlockNo::unpack(next);
         if blocks.len() >= ATTRIBUTE_BLOCKS_MAX {
-            return Err(FsError::corrupt(block, "a chain of extended attributes does not end"));
+            return Err(FsError::corrupt(
+                block,
+                "a chain of extended attributes does not end",
+            ));
         }
         let bytes = source.read(inode.object(), block).await?;
         check_header(&bytes, magic::ATTRIBUTES, block)?;
         if get_u64(&bytes, 16) != inode.ino.0 || get_u64(&bytes, 24) != inode.generation {
-            return Err(FsError::corrupt(block, "extended attributes of another inode"));
+            return Err(FsError::corrupt(
+                block,
+                "extended attributes of another inode",
+            ));
         }
         blocks.push(block);
         next = get_u64(&bytes, ATTRIBUTES_NEXT_AT);
@@ -105,12 +124,20 @@ pub(crate) async fn attribute_blocks(source: Source<'_>, inode: &Inode) -> Resul
     Ok(blocks)
 }
 
-/// All blocks that an inode owns besides its own. Returns `None` if they are too many to free at once (`FREE_MAX`).
-pub(crate) async fn owned_blocks(source: Source<'_>, inode: &Inode) -> Result<Option<Vec<BlockNo>>> {
+/// All blocks that an inode owns besides its own. Returns `None` if they are too many to free at
+/// once (`FREE_MAX`).
+pub(crate) async fn owned_blocks(
+    source: Source<'_>,
+    inode: &Inode,
+) -> Result<Option<Vec<BlockNo>>> {
     if inode.blocks > FREE_MAX as u64 {
         return Ok(None);
     }
-    let mut owned: Vec<BlockNo> = inode.overflow.iter().map(|block| BlockNo::unpack(*block)).collect();
+    let mut owned: Vec<BlockNo> = inode
+        .overflow
+        .iter()
+        .map(|block| BlockNo::unpack(*block))
+        .collect();
     owned.extend(attribute_blocks(source, inode).await?);
     if let Body::Tree(_) = &inode.body {
         if inode.kind() == FileKind::File {
@@ -127,8 +154,8 @@ pub(crate) async fn owned_blocks(source: Source<'_>, inode: &Inode) -> Result<Op
 }
 
 impl FileSystem {
-    /// From now on, large removed files are freed in the background. The caller must call `free_removed` each time that
-    /// `removed` returns.
+    /// From now on, large removed files are freed in the background. The caller must call
+    /// `free_removed` each time that `removed` returns.
     pub fn free_in_background(&self) {
         self.removed.wanted.store(true, Ordering::Relaxed);
     }
@@ -154,21 +181,30 @@ impl FileSystem {
         })
     }
 
-    /// Frees all removed and replaced files at full speed, because another node lacks space. Gives up if a step stands still.
+    /// Frees all removed and replaced files at full speed, because another node lacks space. Gives
+    /// up if a step stands still.
     pub fn free_for_others(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let _one = self.removed.recalled.lock().await;
             if self.lingers() {
-                // A close that is cancelled leaves its file to the collector, so it has a task of its own.
+                // A close that is cancelled leaves its file to the collector, so it has a task of
+                // its own.
                 let fs = self.clone();
-                let _ = timeout(STEP_TIME_MAX, tokio::spawn(async move { fs.let_go(true).await })).await;
+                let _ = timeout(
+                    STEP_TIME_MAX,
+                    tokio::spawn(async move { fs.let_go(true).await }),
+                )
+                .await;
             }
-            while timeout(STEP_TIME_MAX, self.free_next(1)).await.is_ok_and(|batch| batch != Batch::Idle) {}
+            while timeout(STEP_TIME_MAX, self.free_next(1))
+                .await
+                .is_ok_and(|batch| batch != Batch::Idle)
+            {}
         })
     }
 
-    /// Frees removed files, but only for a moment. A query of the free space calls this, so that it includes space that is
-    /// about to be free.
+    /// Frees removed files, but only for a moment. A query of the free space calls this, so that it
+    /// includes space that is about to be free.
     pub(crate) async fn free_for_a_moment(&self) {
         if !self.removed.jobs.lock().is_empty() {
             let _ = timeout(MOMENT, self.free_gently()).await;
@@ -182,12 +218,21 @@ impl FileSystem {
             let mut is_busy = true;
             loop {
                 let mut pace = Pace::new(SHARE, Some(self.activity()));
-                match self.free_next(if is_busy { 1 } else { BATCH_OPERATIONS }).await {
+                match self
+                    .free_next(if is_busy { 1 } else { BATCH_OPERATIONS })
+                    .await
+                {
                     Batch::Idle => return,
                     Batch::Finished => {}
                     Batch::Unfinished(ino) => {
-                        // Otherwise the frees would fill the write-behind, and programs would wait for space there.
-                        let _ = timeout(MOMENT, self.disk().flush_quietly(&[FlushTarget::Object(ino.object())])).await;
+                        // Otherwise the frees would fill the write-behind, and programs would wait
+                        // for space there.
+                        let _ = timeout(
+                            MOMENT,
+                            self.disk()
+                                .flush_quietly(&[FlushTarget::Object(ino.object())]),
+                        )
+                        .await;
                         is_busy = pace.give_way(self.activity()).await;
                     }
                 }
@@ -203,7 +248,9 @@ impl FileSystem {
         let _owner = self.removed.owner.lock().await;
         let first = self.removed.jobs.lock().front().copied();
         // Another task may have finished the job meanwhile.
-        let Some(job @ (Job::Inode(ino) | Job::Tail(ino))) = first else { return Batch::Finished };
+        let Some(job @ (Job::Inode(ino) | Job::Tail(ino))) = first else {
+            return Batch::Finished;
+        };
         let is_finished = self.free(job, operations).await;
         let mut jobs = self.removed.jobs.lock();
         jobs.pop_front();
@@ -217,7 +264,12 @@ impl FileSystem {
     /// Runs at most `operations` operations of a job. Returns false if the job needs more.
     async fn free(&self, job: Job, operations: usize) -> bool {
         let (ino, result) = match job {
-            Job::Inode(ino) => (ino, self.patiently(|| self.try_reclaim(ino, operations)).await.map(|end| end.is_some())),
+            Job::Inode(ino) => (
+                ino,
+                self.patiently(|| self.try_reclaim(ino, operations))
+                    .await
+                    .map(|end| end.is_some()),
+            ),
             Job::Tail(ino) => (ino, self.patiently(|| self.trim(ino, operations)).await),
         };
         match result {
@@ -229,7 +281,9 @@ impl FileSystem {
             Err(error @ FsError::Disk(DiskError::Shutdown)) => {
                 tracing::debug!(%ino, %error, "the blocks of a file are not free yet")
             }
-            Err(error) => tracing::warn!(%ino, %error, "the blocks of a removed or truncated file are not free yet"),
+            Err(error) => {
+                tracing::warn!(%ino, %error, "the blocks of a removed or truncated file are not free yet")
+            }
         }
         true
     }
@@ -250,14 +304,16 @@ impl FileSystem {
         }
     }
 
-    /// Frees inodes without names, now or in the background. The names are gone already, so a failure is logged and not returned.
+    /// Frees inodes without names, now or in the background. The names are gone already, so a
+    /// failure is logged and not returned.
     pub(crate) async fn free_later(&self, orphans: Vec<Ino>) {
         for ino in orphans {
             self.do_later(Job::Inode(ino)).await;
         }
     }
 
-    /// Frees the blocks that a truncation has left beyond the end of a file, now or in the background.
+    /// Frees the blocks that a truncation has left beyond the end of a file, now or in the
+    /// background.
     pub(crate) async fn free_tail(&self, ino: Ino) {
         self.do_later(Job::Tail(ino)).await;
     }
@@ -271,14 +327,19 @@ impl FileSystem {
         }
     }
 
-    /// Runs an operation, and runs it again if the node was cut off before the commit: nothing is lost then. If space or quota
-    /// lacks, it frees removed files and retries, and then does the same with files that a rename has replaced. If only an
-    /// unreachable part of the file system can have space, it waits for that part.
-    pub(crate) async fn again<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
+    /// Runs an operation, and runs it again if the node was cut off before the commit: nothing is
+    /// lost then. If space or quota lacks, it frees removed files and retries, and then does the
+    /// same with files that a rename has replaced. If only an unreachable part of the file system
+    /// can have space, it waits for that part.
+    pub(crate) async fn again<T, F: Future<Output = Result<T>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
         self.again_if(&|| true, attempt).await
     }
 
-    /// Like `again`, but after a cut-off it runs the operation again only while `allowed` returns true.
+    /// Like `again`, but after a cut-off it runs the operation again only while `allowed` returns
+    /// true.
     pub(crate) async fn again_if<T, F: Future<Output = Result<T>>>(
         &self,
         allowed: Allowed<'_>,
@@ -292,11 +353,13 @@ impl FileSystem {
                     lost += 1;
                     continue;
                 }
-                Err(FsError::NeedsShare(demand)) => match Box::pin(self.get_shares(&demand, &mut lost, allowed)).await {
-                    Ok(()) => continue,
-                    Err(lack @ FsError::OverQuota) => lack,
-                    Err(error) => return Err(error),
-                },
+                Err(FsError::NeedsShare(demand)) => {
+                    match Box::pin(self.get_shares(&demand, &mut lost, allowed)).await {
+                        Ok(()) => continue,
+                        Err(lack @ FsError::OverQuota) => lack,
+                        Err(error) => return Err(error),
+                    }
+                }
                 // The attempt has released its tokens, so others can remove something meanwhile.
                 Err(FsError::Disk(DiskError::OutOfReach)) => {
                     tokio::time::sleep(UNTIL_BACK).await;
@@ -312,7 +375,8 @@ impl FileSystem {
         }
     }
 
-    /// Frees some removed files, or once all that a rename has replaced. Returns false if there were none.
+    /// Frees some removed files, or once all that a rename has replaced. Returns false if there
+    /// were none.
     async fn make_space(&self, replaced: &mut bool) -> bool {
         // A large file is freed in batches, and the first one may be enough.
         if timeout(PORTION, self.free_removed()).await.unwrap_or(true) {
@@ -327,7 +391,12 @@ impl FileSystem {
     }
 
     /// Prepares the next attempt of an operation that lacked shares of the quotas.
-    async fn get_shares(&self, demand: &crate::charges::Demand, lost: &mut u32, allowed: Allowed<'_>) -> Result<()> {
+    async fn get_shares(
+        &self,
+        demand: &crate::charges::Demand,
+        lost: &mut u32,
+        allowed: Allowed<'_>,
+    ) -> Result<()> {
         match self.refill(demand).await {
             Err(FsError::Disk(DiskError::Lost)) if *lost < LOST_MAX && allowed() => *lost += 1,
             Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
@@ -338,16 +407,24 @@ impl FileSystem {
 
     /// Frees an inode if it has no name and no node has it open. Returns whether it was freed.
     pub fn reclaim(&self, ino: Ino) -> BoxFuture<'_, Result<bool>> {
-        Box::pin(async move { Ok(self.patiently(|| self.try_reclaim(ino, usize::MAX)).await? == Some(true)) })
+        Box::pin(async move {
+            Ok(self.patiently(|| self.try_reclaim(ino, usize::MAX)).await? == Some(true))
+        })
     }
 
-    /// Runs a job, and runs it again if the node was cut off, or a part of the file system is unreachable.
-    pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
+    /// Runs a job, and runs it again if the node was cut off, or a part of the file system is
+    /// unreachable.
+    pub(crate) async fn patiently<T, F: Future<Output = Result<T>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
         let mut lost = 0;
         loop {
             match attempt().await {
                 Err(FsError::Disk(DiskError::Lost)) if lost < LOST_MAX => lost += 1,
-                Err(FsError::NeedsShare(demand)) => Box::pin(self.get_shares(&demand, &mut lost, &|| true)).await?,
+                Err(FsError::NeedsShare(demand)) => {
+                    Box::pin(self.get_shares(&demand, &mut lost, &|| true)).await?
+                }
                 Err(FsError::Disk(DiskError::OutOfReach)) => tokio::time::sleep(UNTIL_BACK).await,
                 result => return result,
             }
@@ -359,7 +436,9 @@ impl FileSystem {
         let mut locks = Locks::new([(ino.object(), Mode::Exclusive)]);
         while operations > 0 {
             let mut work = self.begin_for(Duty::Removal, &mut locks).await?;
-            if !present(work.load(ino).await)?.is_some_and(|inode| inode.is_orphan()) || self.is_open(ino) {
+            if !present(work.load(ino).await)?.is_some_and(|inode| inode.is_orphan())
+                || self.is_open(ino)
+            {
                 return Ok(Some(false));
             }
             match self.disk().open_elsewhere(ino.object()) {
@@ -391,12 +470,25 @@ impl FileSystem {
             let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
             if inode.kind() == FileKind::File && matches!(inode.body, Body::Tree(_)) {
                 inode.flags |= PARTLY_FREED;
-                // A crash must not keep a shorter leaf without the flag, or without the removal of the name.
-                let after = Vec::from_iter((inode.root()?.level() > 0).then(|| After::Write(inode.write(&mut work.tx, &[]))));
-                let (removed, _) = extent::remove(&mut work.tx, inode, 0, u64::MAX, super::data::FREE_MAX, &after).await?;
+                // A crash must not keep a shorter leaf without the flag, or without the removal of
+                // the name.
+                let after = Vec::from_iter(
+                    (inode.root()?.level() > 0)
+                        .then(|| After::Write(inode.write(&mut work.tx, &[]))),
+                );
+                let (removed, _) = extent::remove(
+                    &mut work.tx,
+                    inode,
+                    0,
+                    u64::MAX,
+                    super::data::FREE_MAX,
+                    &after,
+                )
+                .await?;
                 if removed.extents.is_empty() {
-                    // The tree leads to no data, so the inode's count of blocks is wrong, as a crash can leave it. Without
-                    // this correction the inode would never count as small.
+                    // The tree leads to no data, so the inode's count of blocks is wrong, as a
+                    // crash can leave it. Without this correction the inode would never count as
+                    // small.
                     inode.blocks = 0;
                 }
                 removed.write_and_free(&mut work.tx, inode);
@@ -411,7 +503,8 @@ impl FileSystem {
     }
 }
 
-/// Removes some entries from the tree of a large removed directory. They are all invalid, since the directory was empty.
+/// Removes some entries from the tree of a large removed directory. They are all invalid, since the
+/// directory was empty.
 async fn free_entries(tx: &mut Transaction<'_>, inode: &mut Inode) -> Result<()> {
     let before = inode.blocks;
     for (key, _) in btree::range(tx.source(), inode, 0, FREE_MAX).await? {

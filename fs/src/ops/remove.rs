@@ -18,7 +18,12 @@ impl FileSystem {
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, `NotDirectory`, `NameTooLong`, `Stale`, those of the disk.
-    pub fn unlink<'a>(&'a self, _caller: &'a Caller, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+    pub fn unlink<'a>(
+        &'a self,
+        _caller: &'a Caller,
+        parent: Ino,
+        name: &'a [u8],
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if name == b"." || name == b".." {
                 return Err(FsError::IsDirectory);
@@ -31,10 +36,19 @@ impl FileSystem {
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `NotEmpty`, `NameTooLong`, `Stale`, those of the disk.
-    pub fn rmdir<'a>(&'a self, _caller: &'a Caller, parent: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+    pub fn rmdir<'a>(
+        &'a self,
+        _caller: &'a Caller,
+        parent: Ino,
+        name: &'a [u8],
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             match name {
-                b"." => return Err(FsError::Invalid("a directory cannot be removed by the name `.`")),
+                b"." => {
+                    return Err(FsError::Invalid(
+                        "a directory cannot be removed by the name `.`",
+                    ));
+                }
                 b".." => return Err(FsError::NotEmpty),
                 _ => {}
             }
@@ -44,7 +58,9 @@ impl FileSystem {
 
     async fn remove(&self, parent: Ino, name: &[u8], directory: bool) -> Result<()> {
         check_name(name)?;
-        let orphans = self.again(|| self.try_remove(parent, name, directory)).await?;
+        let orphans = self
+            .again(|| self.try_remove(parent, name, directory))
+            .await?;
         self.free_later(orphans).await;
         Ok(())
     }
@@ -71,7 +87,8 @@ impl FileSystem {
                 (None, Some(_)) => false,
             };
             for ino in winner.into_iter().chain([parent]) {
-                work.inode(ino)?.refuse_if(self.forbidding(IMMUTABLE | APPEND_ONLY))?;
+                work.inode(ino)?
+                    .refuse_if(self.forbidding(IMMUTABLE | APPEND_ONLY))?;
             }
             match (is_directory, directory) {
                 (true, false) => return Err(FsError::IsDirectory),
@@ -87,17 +104,21 @@ impl FileSystem {
                 (false, false) => {}
             }
             let now = self.now();
-            // Rule 5: remove all candidates in one block write (rule 10: after their inodes), then the record of each inode.
+            // Rule 5: remove all candidates in one block write (rule 10: after their inodes), then
+            // the record of each inode.
             work.before_entry(parent, now, false)?;
             let mut bucket = resolved.bucket.clone();
             let all: Vec<u64> = bucket.of(name).map(|entry| entry.seq).collect();
             bucket.remove(name, &all);
             let after: Vec<After> = resolved.judged().collect();
-            let gone = work.put(parent, resolved.hash, &bucket, resolved.counter, &after).await?;
+            let gone = work
+                .put(parent, resolved.hash, &bucket, resolved.counter, &after)
+                .await?;
             work.after_entry(parent, now, u32::from(directory), gone)?;
             let mut orphans = Vec::new();
             if let Some(entry) = resolved.winner() {
-                work.inode(entry.ino)?.keep_records_of_directory(&[entry.record(parent, resolved.hash)]);
+                work.inode(entry.ino)?
+                    .keep_records_of_directory(&[entry.record(parent, resolved.hash)]);
             }
             for entry in &resolved.valid {
                 let record = entry.record(parent, resolved.hash);
@@ -111,22 +132,33 @@ impl FileSystem {
 }
 
 impl Work<'_> {
-    /// Removes a parent record from an inode, after `gone` has removed the entry. The caller must hold the inode's token
-    /// exclusively. If the inode has no record left and no node has it open, it must be freed. This frees a small inode at
-    /// once. It returns any other one, which the caller must reclaim after the commit.
-    pub(crate) async fn drop_record(&mut self, ino: Ino, record: Parent, now: Time, gone: WriteId) -> Result<Option<Ino>> {
+    /// Removes a parent record from an inode, after `gone` has removed the entry. The caller must
+    /// hold the inode's token exclusively. If the inode has no record left and no node has it open,
+    /// it must be freed. This frees a small inode at once. It returns any other one, which the
+    /// caller must reclaim after the commit.
+    pub(crate) async fn drop_record(
+        &mut self,
+        ino: Ino,
+        record: Parent,
+        now: Time,
+        gone: WriteId,
+    ) -> Result<Option<Ino>> {
         let inode = self.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
-        let Some(change) = parents::remove(&mut self.tx, inode, record).await? else { return Ok(None) };
+        let Some(change) = parents::remove(&mut self.tx, inode, record).await? else {
+            return Ok(None);
+        };
         inode.ctime = next_timestamp(now, inode.ctime);
         let mut after = change.after;
         after.push(After::Write(gone));
         let open_elsewhere = self.fs.disk().open_elsewhere(ino.object());
         let mut unused = inode.is_orphan() && !self.fs.is_open(ino) && open_elsewhere != Some(true);
-        // If it is unknown whether another node has the inode open, `reclaim` waits for the answer and frees it.
+        // If it is unknown whether another node has the inode open, `reclaim` waits for the answer
+        // and frees it.
         let freed = unused
             && open_elsewhere.is_some()
             && match self.free_small(ino, &after).await {
-                // The name is removed anyway. The inode's blocks are unknown, so none of them is freed.
+                // The name is removed anyway. The inode's blocks are unknown, so none of them is
+                // freed.
                 Err(error) if error.is_damage() => {
                     tracing::error!(%ino, %error, "cannot free the blocks of a removed file: they are damaged; run fsck");
                     unused = false;
@@ -135,7 +167,8 @@ impl Work<'_> {
                 freed => freed?,
             };
         if freed {
-            // The inode no longer owns overflow blocks that the change replaced, so `free_small` has not freed them.
+            // The inode no longer owns overflow blocks that the change replaced, so `free_small`
+            // has not freed them.
             self.tx.free_after(ino.object(), change.free, gone);
             return Ok(None);
         }
@@ -145,10 +178,13 @@ impl Work<'_> {
         Ok(unused.then_some(ino))
     }
 
-    /// Frees an inode with everything that it owns. Returns false, and frees nothing, if it owns too many blocks.
+    /// Frees an inode with everything that it owns. Returns false, and frees nothing, if it owns
+    /// too many blocks.
     pub(crate) async fn free_small(&mut self, ino: Ino, after: &[After]) -> Result<bool> {
         let inode = self.inodes.get(&ino).ok_or(FsError::Stale)?;
-        let Some(owned) = super::reclaim::owned_blocks(self.tx.source(), inode).await? else { return Ok(false) };
+        let Some(owned) = super::reclaim::owned_blocks(self.tx.source(), inode).await? else {
+            return Ok(false);
+        };
         let free = self.tx.free(ino.object(), ino.block(), after);
         self.tx.free_after(ino.object(), owned, free);
         Ok(true)

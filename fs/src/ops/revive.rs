@@ -1,9 +1,11 @@
-//! A restore's changes of names and inodes: it brings removed inodes back, gives them their names, and sets all attributes at once.
+//! A restore's changes of names and inodes: it brings removed inodes back, gives them their names,
+//! and sets all attributes at once.
 //!
-//! A removed inode still has its last parent record. If it gets that name back, the entry takes the old sequence number. The inode then
-//! does not change, so it needs no copy.
+//! A removed inode still has its last parent record. If it gets that name back, the entry takes the
+//! old sequence number. The inode then does not change, so it needs no copy.
 //!
-//! Invariant: a removed inode returns after its entry, or without any record. So a crash puts nothing into `lost+found`.
+//! Invariant: a removed inode returns after its entry, or without any record. So a crash puts
+//! nothing into `lost+found`.
 //!
 //! Excludes: contents (`data::point_back`), and the choice of the inodes (`restore`).
 
@@ -20,12 +22,23 @@ use sld::{After, Mode};
 
 /// The attributes that a restore brings back, besides the extended ones and the access time.
 fn essence(inode: &Inode) -> impl PartialEq + use<> {
-    (inode.mode, inode.uid, inode.gid, inode.mtime, inode.flags & (IMMUTABLE | APPEND_ONLY))
+    (
+        inode.mode,
+        inode.uid,
+        inode.gid,
+        inode.mtime,
+        inode.flags & (IMMUTABLE | APPEND_ONLY),
+    )
 }
 
 /// The attributes that all kernels must learn at once.
 fn rights(inode: &Inode) -> impl PartialEq + use<> {
-    (inode.mode & (libc::S_ISUID | libc::S_ISGID | libc::S_ISVTX), inode.uid, inode.gid, inode.flags & (IMMUTABLE | APPEND_ONLY))
+    (
+        inode.mode & (libc::S_ISUID | libc::S_ISGID | libc::S_ISVTX),
+        inode.uid,
+        inode.gid,
+        inode.flags & (IMMUTABLE | APPEND_ONLY),
+    )
 }
 
 /// An inode of a snapshot, with its extended attributes.
@@ -37,17 +50,22 @@ pub(crate) struct Model {
 impl Model {
     pub(crate) async fn read(view: &FileSystem, ino: Ino) -> Result<Model> {
         let inode = view.inode(ino).await?;
-        Ok(Model { xattrs: xattr::all(Source::disk(view.disk()), &inode).await?, inode })
+        Ok(Model {
+            xattrs: xattr::all(Source::disk(view.disk()), &inode).await?,
+            inode,
+        })
     }
 
     /// Whether an inode has the same attributes.
     pub(crate) async fn matches(&self, source: Source<'_>, inode: &Inode) -> Result<bool> {
-        Ok(essence(inode) == essence(&self.inode) && xattr::all(source, inode).await? == self.xattrs)
+        Ok(essence(inode) == essence(&self.inode)
+            && xattr::all(source, inode).await? == self.xattrs)
     }
 }
 
 impl Work<'_> {
-    /// Reads an inode that may be a removed one. Returns whether it is, and the transaction then revives it.
+    /// Reads an inode that may be a removed one. Returns whether it is, and the transaction then
+    /// revives it.
     async fn load_to_revive(&mut self, ino: Ino, generation: u64) -> Result<bool> {
         let mut inode = load_even_removed(self.tx.source(), ino).await?;
         if inode.generation != generation {
@@ -60,9 +78,14 @@ impl Work<'_> {
 
     /// Drops all parent records of a loaded inode. The caller must write it.
     async fn drop_records(&mut self, ino: Ino) -> Result<parents::Change> {
-        let (inode, mut all) = (self.inodes.get_mut(&ino).ok_or(FsError::Stale)?, parents::Change::default());
+        let (inode, mut all) = (
+            self.inodes.get_mut(&ino).ok_or(FsError::Stale)?,
+            parents::Change::default(),
+        );
         for record in parents::all(self.tx.source(), inode).await? {
-            let change = parents::remove(&mut self.tx, inode, record).await?.unwrap_or_default();
+            let change = parents::remove(&mut self.tx, inode, record)
+                .await?
+                .unwrap_or_default();
             all.after.extend(change.after);
             all.free.extend(change.free);
         }
@@ -71,10 +94,13 @@ impl Work<'_> {
 }
 
 impl FileSystem {
-    /// Opens a file, and brings it back without a name if it is a removed one. The caller must close it.
+    /// Opens a file, and brings it back without a name if it is a removed one. The caller must
+    /// close it.
     pub(crate) async fn open_even_removed(&self, ino: Ino, generation: u64) -> Result<()> {
         self.again(async || {
-            let mut work = self.begin(&mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+            let mut work = self
+                .begin(&mut Locks::new([(ino.object(), Mode::Exclusive)]))
+                .await?;
             if work.load_to_revive(ino, generation).await? {
                 let change = work.drop_records(ino).await?;
                 let inode = work.inodes.get(&ino).ok_or(FsError::Stale)?;
@@ -88,13 +114,22 @@ impl FileSystem {
         .await
     }
 
-    /// Gives a name to a file, or to a directory that has none. Either may be a removed one. It takes the name from `replaced`, which
-    /// must be no directory.
+    /// Gives a name to a file, or to a directory that has none. Either may be a removed one. It
+    /// takes the name from `replaced`, which must be no directory.
     ///
     /// # Errors
-    /// `Exists` if another inode has the name, or the directory has one; `Stale` if the inode is gone; those of `link`.
-    pub(crate) async fn give_name(&self, dir: Ino, name: &[u8], inode: (Ino, u64), replaced: Option<(Ino, u64)>) -> Result<()> {
-        let orphans = self.again(|| self.try_give_name(dir, name, inode, replaced)).await?;
+    /// `Exists` if another inode has the name, or the directory has one; `Stale` if the inode is
+    /// gone; those of `link`.
+    pub(crate) async fn give_name(
+        &self,
+        dir: Ino,
+        name: &[u8],
+        inode: (Ino, u64),
+        replaced: Option<(Ino, u64)>,
+    ) -> Result<()> {
+        let orphans = self
+            .again(|| self.try_give_name(dir, name, inode, replaced))
+            .await?;
         self.free_later(orphans).await;
         Ok(())
     }
@@ -106,7 +141,10 @@ impl FileSystem {
         (ino, generation): (Ino, u64),
         replaced: Option<(Ino, u64)>,
     ) -> Result<Vec<Ino>> {
-        let mut locks = Locks::new([(dir.object(), Mode::Exclusive), (ino.object(), Mode::Exclusive)]);
+        let mut locks = Locks::new([
+            (dir.object(), Mode::Exclusive),
+            (ino.object(), Mode::Exclusive),
+        ]);
         let (mut work, resolved) = loop {
             let mut work = self.begin(&mut locks).await?;
             work.load_dir(dir).await?;
@@ -115,12 +153,18 @@ impl FileSystem {
                 None => locks.retry(work),
             }
         };
-        match resolved.winner().map(|winner| (winner.ino, winner.generation)) {
+        match resolved
+            .winner()
+            .map(|winner| (winner.ino, winner.generation))
+        {
             Some(winner) if winner == (ino, generation) => return Ok(Vec::new()),
             Some(winner) if Some(winner) != replaced => return Err(FsError::Exists),
             _ => {}
         }
-        let (is_removed, project) = (work.load_to_revive(ino, generation).await?, work.inode(dir)?.project);
+        let (is_removed, project) = (
+            work.load_to_revive(ino, generation).await?,
+            work.inode(dir)?.project,
+        );
         let (mut bucket, now) = (resolved.bucket.clone(), self.now());
         resolved.settle(&mut bucket);
         let inode = work.inode(ino)?;
@@ -129,18 +173,32 @@ impl FileSystem {
             return Err(FsError::Exists);
         }
         let is_free = |seq| resolved.bucket.entries.iter().all(|entry| entry.seq != seq);
-        let fits =
-            |old: &Parent| is_removed && inode.links == 1 && (old.dir, old.hash) == (dir.0, resolved.hash) && is_free(old.seq);
+        let fits = |old: &Parent| {
+            is_removed
+                && inode.links == 1
+                && (old.dir, old.hash) == (dir.0, resolved.hash)
+                && is_free(old.seq)
+        };
         let old = inode.parents.first().copied().filter(fits);
-        let record = old.unwrap_or(Parent { dir: dir.0, hash: resolved.hash, seq: resolved.counter + 1 });
+        let record = old.unwrap_or(Parent {
+            dir: dir.0,
+            hash: resolved.hash,
+            seq: resolved.counter + 1,
+        });
         let counter = resolved.counter.max(record.seq);
 
         // Rule 4: a flagged entry, then the inode, and then the entry without its flag.
         bucket.add(Entry::new(inode, record.seq, true, name))?;
         let mut before = work.before_entry(dir, now, is_directory)?;
         before.extend(resolved.judged().chain(work.name_of_dir(dir)));
-        let tentative = work.put(dir, resolved.hash, &bucket, counter, &before).await?;
-        let mut change = if is_removed && old.is_none() { work.drop_records(ino).await? } else { parents::Change::default() };
+        let tentative = work
+            .put(dir, resolved.hash, &bucket, counter, &before)
+            .await?;
+        let mut change = if is_removed && old.is_none() {
+            work.drop_records(ino).await?
+        } else {
+            parents::Change::default()
+        };
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
         if old.is_none() {
             let added = parents::add(&mut work.tx, inode, record, name).await?;
@@ -152,19 +210,49 @@ impl FileSystem {
             inode.project = project;
             inode.flags &= !PARTLY_FREED;
         }
-        change.after.extend((!planted::is(Bug::RevivalBeforeEntry)).then_some(After::Write(tentative)));
-        change.after.extend(self.name_blocks(ino).into_iter().map(After::Block));
+        change
+            .after
+            .extend((!planted::is(Bug::RevivalBeforeEntry)).then_some(After::Write(tentative)));
+        change
+            .after
+            .extend(self.name_blocks(ino).into_iter().map(After::Block));
         let commit = inode.write(&mut work.tx, &change.after);
         work.tx.free_after(ino.object(), change.free, commit);
 
-        // Rule 6: one write removes the displaced entry and clears the flag. The displaced inode then loses its record.
-        bucket.remove(name, &Vec::from_iter(resolved.valid.iter().chain(&resolved.damaged).map(|entry| entry.seq)));
+        // Rule 6: one write removes the displaced entry and clears the flag. The displaced inode
+        // then loses its record.
+        bucket.remove(
+            name,
+            &Vec::from_iter(
+                resolved
+                    .valid
+                    .iter()
+                    .chain(&resolved.damaged)
+                    .map(|entry| entry.seq),
+            ),
+        );
         bucket.flag(name, record.seq, false);
-        let entry = work.put(dir, resolved.hash, &bucket, counter, &[After::Write(commit)]).await?;
+        let entry = work
+            .put(
+                dir,
+                resolved.hash,
+                &bucket,
+                counter,
+                &[After::Write(commit)],
+            )
+            .await?;
         work.after_entry(dir, now, 0, entry)?;
         let mut orphans = Vec::new();
         for displaced in &resolved.valid {
-            orphans.extend(work.drop_record(displaced.ino, displaced.record(dir, resolved.hash), now, entry).await?);
+            orphans.extend(
+                work.drop_record(
+                    displaced.ino,
+                    displaced.record(dir, resolved.hash),
+                    now,
+                    entry,
+                )
+                .await?,
+            );
         }
         let entry_block = work.tx.block_of(entry);
         let _held = work.commit().await?;
@@ -173,7 +261,8 @@ impl FileSystem {
         Ok(orphans)
     }
 
-    /// Gives an inode the attributes of a model. Returns whether that has changed its owner, its special bits or its flags.
+    /// Gives an inode the attributes of a model. Returns whether that has changed its owner, its
+    /// special bits or its flags.
     pub(crate) async fn take_attributes(&self, ino: Ino, model: &Model) -> Result<bool> {
         self.again(|| self.try_take_attributes(ino, model)).await
     }
@@ -192,8 +281,10 @@ impl FileSystem {
             Ok(())
         };
         let changed = xattr::change_attributes(&mut tx, &mut inode, replace).await?;
-        (inode.mode, inode.uid, inode.gid, inode.atime, inode.mtime) = (old.mode, old.uid, old.gid, old.atime, old.mtime);
-        inode.flags = inode.flags & !(IMMUTABLE | APPEND_ONLY) | old.flags & (IMMUTABLE | APPEND_ONLY);
+        (inode.mode, inode.uid, inode.gid, inode.atime, inode.mtime) =
+            (old.mode, old.uid, old.gid, old.atime, old.mtime);
+        inode.flags =
+            inode.flags & !(IMMUTABLE | APPEND_ONLY) | old.flags & (IMMUTABLE | APPEND_ONLY);
         inode.ctime = next_timestamp(self.now(), inode.ctime);
         changed.write(&mut tx, &inode);
         tx.commit().await?;

@@ -1,6 +1,7 @@
 //! Keeps programs from changing a replica.
 //!
-//! Each commit of a program checks the role again (`Call::check_commit`). So it also binds open files, mappings and calls that wait.
+//! Each commit of a program checks the role again (`Call::check_commit`). So it also binds open
+//! files, mappings and calls that wait.
 //!
 //! Excludes: work without an [`Author`], such as the collector, a repair and a restore.
 
@@ -21,7 +22,11 @@ impl FileSystem {
     /// `ReadOnly`.
     pub fn require_writable(&self, process: Option<u32>) -> Result<()> {
         let admitted = process.and_then(|process| self.receivers().admitted(process));
-        if self.disk().snapshots().sites.lets_write(admitted) { Ok(()) } else { Err(FsError::ReadOnly) }
+        if self.disk().snapshots().sites.lets_write(admitted) {
+            Ok(())
+        } else {
+            Err(FsError::ReadOnly)
+        }
     }
 
     /// Lets the call of this clone change the file system for a program.
@@ -69,14 +74,18 @@ mod tests {
     async fn each_commit_checks_the_role() {
         let f = fixture(&[1000]).await;
         let set = |role, changes| {
-            f.disk.change_snapshots(|all| (all.sites.role, all.sites.changes) = (Some(role), RoleChanges(changes)))
+            f.disk.change_snapshots(|all| {
+                (all.sites.role, all.sites.changes) = (Some(role), RoleChanges(changes))
+            })
         };
         let call = |process| {
             let fs = f.fs.for_call(None);
             fs.act_for(Program(fs.root()), Some(process)).map(|()| fs)
         };
         let make = async |fs: &FileSystem, name: &[u8]| {
-            fs.make(&Caller::default(), fs.root(), name, NewNode::File, 0o644).await.map(drop)
+            fs.make(&Caller::default(), fs.root(), name, NewNode::File, 0o644)
+                .await
+                .map(drop)
         };
         let program = call(1).unwrap();
         set(Role::Replica, 1);
@@ -84,10 +93,17 @@ mod tests {
         let (receiver, refused) = (call(2).unwrap(), Err(FsError::ReadOnly));
         assert_eq!(call(1).map(drop), refused);
         assert_eq!(
-            [make(&program, b"a").await, make(&receiver, b"b").await, make(&f.fs, b"c").await],
+            [
+                make(&program, b"a").await,
+                make(&receiver, b"b").await,
+                make(&f.fs, b"c").await
+            ],
             [refused.clone(), Ok(()), Ok(())]
         );
         set(Role::Promoted, 2);
-        assert_eq!([make(&program, b"a").await, make(&receiver, b"d").await], [Ok(()), refused]);
+        assert_eq!(
+            [make(&program, b"a").await, make(&receiver, b"d").await],
+            [Ok(()), refused]
+        );
     }
 }

@@ -27,7 +27,9 @@ pub struct Streams(Mutex<LruCache<u64, Stream>>);
 
 impl Default for Streams {
     fn default() -> Self {
-        Streams(Mutex::new(LruCache::new(NonZeroUsize::new(FILES_MAX).unwrap_or(NonZeroUsize::MIN))))
+        Streams(Mutex::new(LruCache::new(
+            NonZeroUsize::new(FILES_MAX).unwrap_or(NonZeroUsize::MIN),
+        )))
     }
 }
 
@@ -42,11 +44,24 @@ impl Streams {
             // A file that is read from its beginning will probably be read to its end.
             let window = if from == 0 { AHEAD_MIN } else { 0 };
             let ahead = (to + window).min(size);
-            streams.put(file, Stream { next: to, ahead, window });
+            streams.put(
+                file,
+                Stream {
+                    next: to,
+                    ahead,
+                    window,
+                },
+            );
             return (ahead > to).then_some((to, ahead));
         };
-        if from.abs_diff(stream.next) > DISORDER || (from < stream.next && to + DISORDER < stream.next) {
-            *stream = Stream { next: to, ahead: to, window: 0 };
+        if from.abs_diff(stream.next) > DISORDER
+            || (from < stream.next && to + DISORDER < stream.next)
+        {
+            *stream = Stream {
+                next: to,
+                ahead: to,
+                window: 0,
+            };
             return None;
         }
         stream.next = stream.next.max(to);
@@ -72,14 +87,25 @@ mod tests {
         let (mut ahead, mut at) = (0, 0);
         for _ in 0..200 {
             if let Some((from, to)) = streams.advance(1, at, at + 131_072, size) {
-                assert!(from == ahead.max(at + 131_072) || ahead == 0, "nothing is fetched twice, nothing left out");
+                assert!(
+                    from == ahead.max(at + 131_072) || ahead == 0,
+                    "nothing is fetched twice, nothing left out"
+                );
                 ahead = to;
             }
             at += 131_072;
             assert!(ahead >= at && ahead <= at + AHEAD_MAX + 131_072);
         }
-        assert!(streams.advance(1, 1 << 29, (1 << 29) + 4096, size).is_none());
-        assert!(streams.advance(1, 1 << 20, (1 << 20) + 4096, size).is_none());
+        assert!(
+            streams
+                .advance(1, 1 << 29, (1 << 29) + 4096, size)
+                .is_none()
+        );
+        assert!(
+            streams
+                .advance(1, 1 << 20, (1 << 20) + 4096, size)
+                .is_none()
+        );
         assert!(streams.advance(2, 0, 4096, 4096).is_none());
     }
 }

@@ -1,11 +1,15 @@
-//! Detects programs that walk through a tree, learns what they need of its files, and decides what to prefetch next.
+//! Detects programs that walk through a tree, learns what they need of its files, and decides what
+//! to prefetch next.
 //!
-//! A listing continues the walk that has listed the directory above it, or begins a new one. A walk earns *credit* with each name
-//! and block that its program uses, and the prefetch spends it. So a program that stops early has caused little waste.
+//! A listing continues the walk that has listed the directory above it, or begins a new one. A walk
+//! earns *credit* with each name and block that its program uses, and the prefetch spends it. So a
+//! program that stops early has caused little waste.
 //!
-//! A program can also visit names that it has not listed here. It counts as walking once it has missed enough of one directory.
+//! A program can also visit names that it has not listed here. It counts as walking once it has
+//! missed enough of one directory.
 //!
-//! Bounds: `WALKS_MAX` walks, each with `DIRECTORIES_MAX` directories. The prefetch leads by a few times `CREDIT_MAX` blocks.
+//! Bounds: `WALKS_MAX` walks, each with `DIRECTORIES_MAX` directories. The prefetch leads by a few
+//! times `CREDIT_MAX` blocks.
 //!
 //! Excludes: the fetches (`prefetch`), and the data of large files (`stream`).
 
@@ -24,7 +28,8 @@ const PAUSE: u64 = 3_000_000_000;
 const WATCHED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// A pause after which the misses in a directory are forgotten, in nanoseconds.
 const MISS_PAUSE: u64 = 1_000_000_000;
-/// A program counts as walking after it has missed this many entries, and this fraction of the directory (1/16).
+/// A program counts as walking after it has missed this many entries, and this fraction of the
+/// directory (1/16).
 const MISSES: u64 = 4;
 const PART: u64 = 16;
 /// The prefetch leaves a directory only after the program has gone down this often.
@@ -75,12 +80,15 @@ struct Misses {
 }
 
 impl Misses {
-    /// A program that removes all entries follows the order of the listing. Other programs remove only some files, so this node
-    /// must not take the tokens of the rest.
+    /// A program that removes all entries follows the order of the listing. Other programs remove
+    /// only some files, so this node must not take the tokens of the rest.
     fn removes_all(&mut self, names: u64, hash: u64) -> bool {
         // Hashes are evenly distributed over the positive numbers.
         let follows = |last: u64| hash > last && hash - last < i64::MAX as u64 / names.max(1) * 8;
-        if !(follows(self.removed) || follows(self.asked) || (self.removed < hash && hash <= self.asked)) {
+        if !(follows(self.removed)
+            || follows(self.asked)
+            || (self.removed < hash && hash <= self.asked))
+        {
             (self.removals, self.asked) = (0, 0);
         }
         (self.removals, self.removed) = (self.removals + 1, hash);
@@ -128,7 +136,13 @@ impl Walk {
     }
 
     fn plan(&mut self, dir: Ino) {
-        if !std::mem::replace(&mut self.directories.get_or_insert_mut(dir.0, Directory::default).is_planned, true) {
+        if !std::mem::replace(
+            &mut self
+                .directories
+                .get_or_insert_mut(dir.0, Directory::default)
+                .is_planned,
+            true,
+        ) {
             self.todo.push_front((dir, 0));
             self.todo.truncate(DIRECTORIES_MAX.get());
         }
@@ -136,7 +150,14 @@ impl Walk {
 
     fn earn(&mut self, count: u64) {
         let count = count.min(CREDIT_MAX as u64) as i64;
-        self.credit = CREDIT_MAX.min(self.credit + if self.used < CREDIT_MAX / 4 { GAIN * count } else { count });
+        self.credit = CREDIT_MAX.min(
+            self.credit
+                + if self.used < CREDIT_MAX / 4 {
+                    GAIN * count
+                } else {
+                    count
+                },
+        );
         self.used += count;
     }
 
@@ -145,10 +166,20 @@ impl Walk {
         if need > self.need {
             (self.need, self.credit, self.used) = (need, CREDIT_FIRST, 0);
             self.todo.clear();
-            self.directories.iter_mut().for_each(|(_, directory)| directory.is_planned = false);
+            self.directories
+                .iter_mut()
+                .for_each(|(_, directory)| directory.is_planned = false);
             // Another program may have listed the directories above, and a removal may spare them.
-            let first = if need == Need::Removal { self.path.len().saturating_sub(1) } else { 0 };
-            self.path.clone().into_iter().skip(first).for_each(|dir| self.plan(dir));
+            let first = if need == Need::Removal {
+                self.path.len().saturating_sub(1)
+            } else {
+                0
+            };
+            self.path
+                .clone()
+                .into_iter()
+                .skip(first)
+                .for_each(|dir| self.plan(dir));
         }
     }
 
@@ -159,7 +190,11 @@ impl Walk {
     fn is_due(&self) -> bool {
         // A listing fetches the attributes of its own directory.
         let is_useful = self.descends() || self.need > Need::Attributes;
-        is_useful && !self.is_stopped && self.warm < WARM_MAX && self.credit >= BATCH_NAMES.0 && !self.todo.is_empty()
+        is_useful
+            && !self.is_stopped
+            && self.warm < WARM_MAX
+            && self.credit >= BATCH_NAMES.0
+            && !self.todo.is_empty()
     }
 }
 
@@ -175,7 +210,8 @@ pub(super) struct PrefetchBatch {
 /// The result of a batch.
 #[derive(Debug, Default)]
 pub(super) struct Fetched {
-    /// The subdirectories that the batch has found, and the places where it has stopped (true), in the order of a walk.
+    /// The subdirectories that the batch has found, and the places where it has stopped (true), in
+    /// the order of a walk.
     pub(super) next: Vec<(Place, bool)>,
     pub(super) names: usize,
     /// The number of inodes and blocks that were not at hand.
@@ -192,7 +228,11 @@ pub(crate) struct Trees {
 
 impl Default for Trees {
     fn default() -> Self {
-        Trees { walks: Mutex::default(), misses: Mutex::new(LruCache::sparse(WATCHED_MAX)), is_due: Notify::new() }
+        Trees {
+            walks: Mutex::default(),
+            misses: Mutex::new(LruCache::sparse(WATCHED_MAX)),
+            is_due: Notify::new(),
+        }
     }
 }
 
@@ -213,7 +253,11 @@ impl Trees {
     /// Acts on the walk that has listed a directory.
     fn step(&self, dir: Ino, step: impl FnOnce(&mut Walk)) {
         let mut walks = self.walks.lock();
-        let has_listed = |walk: &&mut Walk| walk.directories.peek(&dir.0).is_some_and(|directory| directory.is_listed);
+        let has_listed = |walk: &&mut Walk| {
+            walk.directories
+                .peek(&dir.0)
+                .is_some_and(|directory| directory.is_listed)
+        };
         if let Some(walk) = walks.iter_mut().rfind(has_listed) {
             step(walk);
             if walk.is_due() {
@@ -234,16 +278,33 @@ impl Trees {
             None => Walk::new(number),
         };
         walks.retain(|other| other.path.first() != Some(&dir));
-        let left = walk.path.split_off(walk.path.iter().rposition(|on| *on == above).map_or(0, |at| at + 1));
+        let left = walk.path.split_off(
+            walk.path
+                .iter()
+                .rposition(|on| *on == above)
+                .map_or(0, |at| at + 1),
+        );
         if left.iter().any(|other| *other != dir) {
             // The program has left a directory in place, so it removes only some files.
             walk.has_removed = false;
-            walk.need = if walk.need == Need::Removal { Need::Attributes } else { walk.need };
+            walk.need = if walk.need == Need::Removal {
+                Need::Attributes
+            } else {
+                walk.need
+            };
         } else if walk.need == Need::Removal {
             walk.plan(above);
         }
-        let is_new = !std::mem::replace(&mut walk.directories.get_or_insert_mut(dir.0, Directory::default).is_listed, true);
-        walk.descents = walk.descents.saturating_add((is_new && !walk.path.is_empty()).into());
+        let is_new = !std::mem::replace(
+            &mut walk
+                .directories
+                .get_or_insert_mut(dir.0, Directory::default)
+                .is_listed,
+            true,
+        );
+        walk.descents = walk
+            .descents
+            .saturating_add((is_new && !walk.path.is_empty()).into());
         walk.path.push(dir);
         walk.plan(dir);
         walk.at = now;
@@ -262,29 +323,58 @@ impl Trees {
 
     /// Whether a program has just listed a directory.
     fn has_listed(&self, dir: Ino, now: u64) -> bool {
-        self.walks.lock().iter().any(|walk| walk.path.contains(&dir) && now.saturating_sub(walk.at) <= PAUSE)
+        self.walks
+            .lock()
+            .iter()
+            .any(|walk| walk.path.contains(&dir) && now.saturating_sub(walk.at) <= PAUSE)
     }
 
     pub(super) fn listing(&self, dir: Ino) -> Listing<'_> {
-        Listing { trees: self, dir, count: 0 }
+        Listing {
+            trees: self,
+            dir,
+            count: 0,
+        }
     }
 
     /// Notes that a program has had to wait for something of a file in `dir`.
     pub(super) fn missed(&self, dir: Ino, need: Need) {
-        // A program that removes no directory takes single files, and other nodes may want the rest.
+        // A program that removes no directory takes single files, and other nodes may want the
+        // rest.
         let takes_all = |walk: &Walk| walk.has_removed && walk.path.len() > 1;
-        self.step(dir, |walk| walk.missed(if need == Need::Removal && !takes_all(walk) { Need::Attributes } else { need }));
+        self.step(dir, |walk| {
+            walk.missed(if need == Need::Removal && !takes_all(walk) {
+                Need::Attributes
+            } else {
+                need
+            })
+        });
     }
 
-    /// Like `missed`, for the name with this hash among roughly `names`. Returns whether the program will want those that follow.
-    pub(super) fn missed_name(&self, dir: Ino, need: Need, hash: u64, names: u64, now: u64) -> bool {
+    /// Like `missed`, for the name with this hash among roughly `names`. Returns whether the
+    /// program will want those that follow.
+    pub(super) fn missed_name(
+        &self,
+        dir: Ino,
+        need: Need,
+        hash: u64,
+        names: u64,
+        now: u64,
+    ) -> bool {
         self.missed(dir, need);
         if need == Need::Names {
             return false;
         }
         let mut all = self.misses.lock();
         let misses = all.get_or_insert_mut(dir.0, Misses::default);
-        *misses = Misses { at: now, ..if now.saturating_sub(misses.at) > MISS_PAUSE { Misses::default() } else { *misses } };
+        *misses = Misses {
+            at: now,
+            ..if now.saturating_sub(misses.at) > MISS_PAUSE {
+                Misses::default()
+            } else {
+                *misses
+            }
+        };
         if need == Need::Removal {
             return misses.removes_all(names, hash);
         }
@@ -292,9 +382,14 @@ impl Trees {
         misses.visits >= MISSES.max(names / PART) || self.has_listed(dir, now)
     }
 
-    /// Notes the last name that this node has prefetched for a removal. The next miss probably follows it.
+    /// Notes the last name that this node has prefetched for a removal. The next miss probably
+    /// follows it.
     pub(super) fn asked_up_to(&self, dir: Ino, hash: u64) {
-        self.misses.lock().get_mut(&dir.0).into_iter().for_each(|misses| misses.asked = hash);
+        self.misses
+            .lock()
+            .get_mut(&dir.0)
+            .into_iter()
+            .for_each(|misses| misses.asked = hash);
     }
 
     /// Notes that a program begins to read a file of `blocks` blocks in `dir`.
@@ -302,9 +397,17 @@ impl Trees {
         self.step(dir, |walk| {
             if (walk.need < Need::Data || walk.warm >= WARM_MAX) && is_cold() {
                 walk.reads = walk.reads.saturating_add(1);
-                walk.missed(if walk.reads >= READS { Need::Data } else { Need::Attributes });
+                walk.missed(if walk.reads >= READS {
+                    Need::Data
+                } else {
+                    Need::Attributes
+                });
             }
-            walk.earn(if walk.need == Need::Data { blocks.min(HEAD_BLOCKS) } else { 0 });
+            walk.earn(if walk.need == Need::Data {
+                blocks.min(HEAD_BLOCKS)
+            } else {
+                0
+            });
         });
     }
 
@@ -318,11 +421,22 @@ impl Trees {
 
     pub(super) fn try_batch(&self) -> Option<PrefetchBatch> {
         let mut walks = self.walks.lock();
-        let walk = walks.iter_mut().filter(|walk| walk.is_due()).max_by_key(|walk| walk.credit)?;
+        let walk = walks
+            .iter_mut()
+            .filter(|walk| walk.is_due())
+            .max_by_key(|walk| walk.credit)?;
         let cost = if walk.need == Need::Data { 4 } else { 1 };
         let names_max = (walk.credit / cost).clamp(BATCH_NAMES.0, BATCH_NAMES.1) as usize;
-        let places = walk.todo.drain(..walk.todo.len().min(names_max / 4)).collect();
-        Some(PrefetchBatch { walk: walk.number, need: walk.need, places, names_max })
+        let places = walk
+            .todo
+            .drain(..walk.todo.len().min(names_max / 4))
+            .collect();
+        Some(PrefetchBatch {
+            walk: walk.number,
+            need: walk.need,
+            places,
+            names_max,
+        })
     }
 
     pub(super) async fn batch(&self) -> PrefetchBatch {
@@ -337,10 +451,21 @@ impl Trees {
     /// Ends a batch. `None` stops the prefetch for its walk.
     pub(super) fn fetched(&self, batch: &PrefetchBatch, fetched: Option<Fetched>) {
         let mut walks = self.walks.lock();
-        let Some(walk) = walks.iter_mut().find(|walk| (walk.number, walk.need) == (batch.walk, batch.need)) else { return };
-        let Some(fetched) = fetched else { return walk.is_stopped = true };
+        let Some(walk) = walks
+            .iter_mut()
+            .find(|walk| (walk.number, walk.need) == (batch.walk, batch.need))
+        else {
+            return;
+        };
+        let Some(fetched) = fetched else {
+            return walk.is_stopped = true;
+        };
         walk.credit -= fetched.cold as i64;
-        walk.warm = if fetched.cold > 0 { 0 } else { walk.warm + fetched.names + batch.places.len() };
+        walk.warm = if fetched.cold > 0 {
+            0
+        } else {
+            walk.warm + fetched.names + batch.places.len()
+        };
         for (place, is_rest) in fetched.next.into_iter().rev() {
             if is_rest {
                 walk.todo.push_front(place);
@@ -359,7 +484,8 @@ mod tests {
     fn walked(dirs: &[u64]) -> Trees {
         let trees = Trees::default();
         trees.opened(Ino(1), Ino(1), 0);
-        dirs.iter().for_each(|dir| trees.opened(Ino(*dir), Ino(1), 0));
+        dirs.iter()
+            .for_each(|dir| trees.opened(Ino(*dir), Ino(1), 0));
         trees
     }
 
@@ -367,24 +493,49 @@ mod tests {
     fn only_directory_walks_trigger_prefetch() {
         let trees = Trees::default();
         let visit = |dir, names, now| trees.missed_name(Ino(dir), Need::Attributes, 0, names, now);
-        let visits = |dir, names| (0..8).filter(|step| visit(dir, names, MISS_PAUSE + step)).count();
-        assert_eq!((visits(1, 30), visits(2, 100), visits(3, 1_000_000)), (5, 3, 0));
+        let visits = |dir, names| {
+            (0..8)
+                .filter(|step| visit(dir, names, MISS_PAUSE + step))
+                .count()
+        };
+        assert_eq!(
+            (visits(1, 30), visits(2, 100), visits(3, 1_000_000)),
+            (5, 3, 0)
+        );
         assert!(!visit(1, 30, 3 * MISS_PAUSE), "the first one after a pause");
         let gap = i64::MAX as u64 / 100;
-        let removals =
-            |dir, places: [u64; 5]| places.map(|at| trees.missed_name(Ino(dir), Need::Removal, at * gap, 100, MISS_PAUSE));
-        assert_eq!(removals(4, [10, 12, 13, 15, 16]), [false, false, false, true, true]);
+        let removals = |dir, places: [u64; 5]| {
+            places.map(|at| trees.missed_name(Ino(dir), Need::Removal, at * gap, 100, MISS_PAUSE))
+        };
+        assert_eq!(
+            removals(4, [10, 12, 13, 15, 16]),
+            [false, false, false, true, true]
+        );
         trees.asked_up_to(Ino(4), 60 * gap);
-        assert_eq!(removals(4, [17, 40, 61, 62, 90]), [true, true, true, true, false]);
-        assert_eq!(removals(5, [10, 30, 50, 70, 90]), [false; 5], "a program takes some files");
-        assert_eq!(removals(6, [30, 20, 22, 23, 10]), [false; 5], "workers take single files");
+        assert_eq!(
+            removals(4, [17, 40, 61, 62, 90]),
+            [true, true, true, true, false]
+        );
+        assert_eq!(
+            removals(5, [10, 30, 50, 70, 90]),
+            [false; 5],
+            "a program takes some files"
+        );
+        assert_eq!(
+            removals(6, [30, 20, 22, 23, 10]),
+            [false; 5],
+            "workers take single files"
+        );
     }
 
     #[test]
     fn the_second_cold_descent_starts_the_prefetch() {
-        for (dirs, is_cold, is_due) in
-            [(&[2][..], true, false), (&[2, 2], true, false), (&[2, 3], false, false), (&[2, 3], true, true)]
-        {
+        for (dirs, is_cold, is_due) in [
+            (&[2][..], true, false),
+            (&[2, 2], true, false),
+            (&[2, 3], false, false),
+            (&[2, 3], true, true),
+        ] {
             let trees = walked(dirs);
             if is_cold {
                 trees.missed(Ino(2), Need::Attributes);
@@ -401,14 +552,27 @@ mod tests {
         trees.removed(Ino(2));
         trees.missed(Ino(3), Need::Removal);
         let batch = trees.try_batch().unwrap();
-        assert_eq!((batch.need, batch.places), (Need::Removal, vec![(Ino(3), 0)]));
+        assert_eq!(
+            (batch.need, batch.places),
+            (Need::Removal, vec![(Ino(3), 0)])
+        );
         trees.removed(Ino(3));
-        assert!(trees.try_batch().is_none(), "the root may belong to an earlier `ls`");
+        assert!(
+            trees.try_batch().is_none(),
+            "the root may belong to an earlier `ls`"
+        );
         trees.opened(Ino(4), Ino(1), 0);
         let batch = trees.try_batch().unwrap();
-        assert_eq!((batch.need, batch.places), (Need::Removal, vec![(Ino(4), 0), (Ino(1), 0)]));
+        assert_eq!(
+            (batch.need, batch.places),
+            (Need::Removal, vec![(Ino(4), 0), (Ino(1), 0)])
+        );
         trees.opened(Ino(5), Ino(1), 0);
-        assert_eq!(trees.try_batch().unwrap().need, Need::Attributes, "4 has stayed");
+        assert_eq!(
+            trees.try_batch().unwrap().need,
+            Need::Attributes,
+            "4 has stayed"
+        );
     }
 
     #[test]
@@ -420,7 +584,14 @@ mod tests {
         while let Some(batch) = trees.try_batch() {
             total += batch.names_max;
             let next = vec![((Ino(total as u64), 0), false)];
-            trees.fetched(&batch, Some(Fetched { next, names: batch.names_max, cold: batch.names_max }));
+            trees.fetched(
+                &batch,
+                Some(Fetched {
+                    next,
+                    names: batch.names_max,
+                    cold: batch.names_max,
+                }),
+            );
         }
         assert_eq!(total, CREDIT_MAX as usize);
     }

@@ -19,8 +19,9 @@ const ATTEMPTS_MAX: u32 = 10_000;
 
 /// The tokens that an operation asks for.
 ///
-/// The *base* is known from the start, and is mostly a directory. An attempt finds the others there. The operation keeps its base
-/// while it waits for them, because other nodes could otherwise change the names before each attempt.
+/// The *base* is known from the start, and is mostly a directory. An attempt finds the others
+/// there. The operation keeps its base while it waits for them, because other nodes could otherwise
+/// change the names before each attempt.
 pub(crate) struct Locks {
     base: Vec<Want>,
     /// The further tokens that the last attempt has wanted.
@@ -42,7 +43,13 @@ fn add_wants(modes: &mut VecMap<ObjectId, Mode>, wants: impl IntoIterator<Item =
 
 impl Locks {
     pub(crate) fn new(base: impl Into<Vec<Want>>) -> Self {
-        Locks { base: base.into(), extra: VecMap::new(), kept: None, failures: 0, attempts: 0 }
+        Locks {
+            base: base.into(),
+            extra: VecMap::new(),
+            kept: None,
+            failures: 0,
+            attempts: 0,
+        }
     }
 
     /// Ends an attempt that has lacked tokens. The next one must follow at once.
@@ -50,7 +57,12 @@ impl Locks {
         self.kept = work.held.base.filter(|_| work.ancestors.is_empty());
         self.base.extend(work.ancestors);
         self.extra = VecMap::new();
-        add_wants(&mut self.extra, work.wanted.into_iter().filter(|want| !self.base.iter().any(|base| covers(*base, *want))));
+        add_wants(
+            &mut self.extra,
+            work.wanted
+                .into_iter()
+                .filter(|want| !self.base.iter().any(|base| covers(*base, *want))),
+        );
     }
 
     /// Takes the tokens for the next attempt.
@@ -59,7 +71,10 @@ impl Locks {
         let mut modes = VecMap::new();
         add_wants(&mut modes, self.base.iter().chain(&extra).copied());
         // An operation that needs a stronger mode of its base would wait for itself.
-        let is_apart = !self.base.iter().any(|(object, _)| self.extra.contains_key(object));
+        let is_apart = !self
+            .base
+            .iter()
+            .any(|(object, _)| self.extra.contains_key(object));
         let kept = self.kept.take().filter(|_| is_apart);
         if is_apart {
             let base = Some(match kept {
@@ -67,16 +82,28 @@ impl Locks {
                 None => fs.tokens(&self.base).await?,
             });
             if extra.is_empty() {
-                return Ok(Held { base, others: Vec::new(), modes });
+                return Ok(Held {
+                    base,
+                    others: Vec::new(),
+                    modes,
+                });
             }
             if let Some(more) = fs.disk.acquire_more(&extra, self.failures).await {
-                return Ok(Held { base, others: vec![more], modes });
+                return Ok(Held {
+                    base,
+                    others: vec![more],
+                    modes,
+                });
             }
             self.failures += 1;
         }
         // In their order, the tokens cause no deadlock.
         let all = fs.tokens(&[&self.base[..], &extra[..]].concat()).await?;
-        Ok(Held { base: None, others: vec![all], modes })
+        Ok(Held {
+            base: None,
+            others: vec![all],
+            modes,
+        })
     }
 }
 
@@ -109,7 +136,8 @@ pub(crate) struct Resolved {
     /// Highest sequence number first. The name leads to the first one.
     pub(crate) valid: Vec<Entry>,
     pub(crate) invalid: Vec<Entry>,
-    /// Candidates that cannot be judged because their inodes are damaged. They are never directories.
+    /// Candidates that cannot be judged because their inodes are damaged. They are never
+    /// directories.
     pub(crate) damaged: Vec<Entry>,
     /// The first error among the damaged candidates.
     pub(crate) damage: Option<FsError>,
@@ -130,12 +158,17 @@ impl Resolved {
         self.valid.first()
     }
 
-    /// Edges to the inodes by which the candidates were judged. A write that acts on the result goes after them (rules 8a and 10).
+    /// Edges to the inodes by which the candidates were judged. A write that acts on the result
+    /// goes after them (rules 8a and 10).
     pub(crate) fn judged(&self) -> impl Iterator<Item = After> {
-        self.valid.iter().chain(&self.invalid).map(|entry| After::Block(entry.ino.block()))
+        self.valid
+            .iter()
+            .chain(&self.invalid)
+            .map(|entry| After::Block(entry.ino.block()))
     }
 
-    /// Logs damaged candidates after their name was removed. Their blocks are unknown, and therefore not freed.
+    /// Logs damaged candidates after their name was removed. Their blocks are unknown, and
+    /// therefore not freed.
     pub(crate) fn tell_damage(&self) {
         for entry in &self.damaged {
             tracing::error!(ino = %entry.ino, "the name of a damaged inode was removed, but its blocks were not freed; run fsck");
@@ -145,7 +178,10 @@ impl Resolved {
     /// Rule 7: drops the losing candidates from the bucket.
     pub(crate) fn settle(&self, bucket: &mut Bucket) {
         let losers = self.invalid.iter().chain(self.valid.iter().skip(1));
-        bucket.remove(&self.name, &losers.map(|entry| entry.seq).collect::<Vec<_>>());
+        bucket.remove(
+            &self.name,
+            &losers.map(|entry| entry.seq).collect::<Vec<_>>(),
+        );
     }
 }
 
@@ -166,7 +202,8 @@ pub(crate) struct Work<'a> {
 impl FileSystem {
     /// Waits until there is space for a change, and takes the tokens for the next attempt.
     pub(crate) async fn begin(&self, locks: &mut Locks) -> Result<Work<'_>> {
-        // An operation that has kept tokens got its space before, and must not wait for the disks now.
+        // An operation that has kept tokens got its space before, and must not wait for the disks
+        // now.
         if locks.kept.is_none() {
             self.disk.admit().await?;
             self.make_space_for_names().await?;
@@ -174,7 +211,8 @@ impl FileSystem {
         self.begin_read(locks).await
     }
 
-    /// Like `begin`, for a removal, the collector, a repair or the quota file. No quota refuses their changes.
+    /// Like `begin`, for a removal, the collector, a repair or the quota file. No quota refuses
+    /// their changes.
     pub(crate) async fn begin_for(&self, duty: Duty, locks: &mut Locks) -> Result<Work<'_>> {
         let mut work = self.begin(locks).await?;
         work.tx.set_duty(duty);
@@ -204,17 +242,19 @@ impl FileSystem {
 }
 
 impl<'a> Work<'a> {
-    /// Takes another token if that needs no waiting, and so cannot deadlock. Otherwise returns false.
+    /// Takes another token if that needs no waiting, and so cannot deadlock. Otherwise returns
+    /// false.
     pub(crate) fn want(&mut self, object: ObjectId, mode: Mode) -> bool {
         self.wanted.push((object, mode));
         self.try_take(object, mode)
     }
 
-    /// Like `want`, for a directory above the base. A missing one joins the base, and so is taken in order. Its holder often waits
-    /// for a directory below it.
+    /// Like `want`, for a directory above the base. A missing one joins the base, and so is taken
+    /// in order. Its holder often waits for a directory below it.
     pub(crate) fn want_ancestor(&mut self, dir: Ino) -> bool {
         let is_taken = self.try_take(dir.object(), Mode::Shared);
-        self.ancestors.extend((!is_taken).then_some((dir.object(), Mode::Shared)));
+        self.ancestors
+            .extend((!is_taken).then_some((dir.object(), Mode::Shared)));
         is_taken
     }
 
@@ -256,7 +296,8 @@ impl<'a> Work<'a> {
         Ok(dir)
     }
 
-    /// Splits candidates into valid ones (highest seq first) and invalid ones. Returns `None` if tokens are missing.
+    /// Splits candidates into valid ones (highest seq first) and invalid ones. Returns `None` if
+    /// tokens are missing.
     pub(crate) async fn judge(
         &mut self,
         dir: Ino,
@@ -264,16 +305,24 @@ impl<'a> Work<'a> {
         candidates: &[Entry],
         mode: Mode,
     ) -> Result<Option<(Vec<Entry>, Vec<Entry>)>> {
-        let Some(judged) = self.judge_all(dir, hash, candidates, mode).await? else { return Ok(None) };
+        let Some(judged) = self.judge_all(dir, hash, candidates, mode).await? else {
+            return Ok(None);
+        };
         match judged.damage {
             Some(error) => Err(error),
             None => Ok(Some((judged.valid, judged.invalid))),
         }
     }
 
-    /// Judges candidates, and lists those with damaged inodes separately. A damaged directory is an error instead, so that
-    /// its contents do not get lost.
-    async fn judge_all(&mut self, dir: Ino, hash: u64, candidates: &[Entry], mode: Mode) -> Result<Option<Judged>> {
+    /// Judges candidates, and lists those with damaged inodes separately. A damaged directory is an
+    /// error instead, so that its contents do not get lost.
+    async fn judge_all(
+        &mut self,
+        dir: Ino,
+        hash: u64,
+        candidates: &[Entry],
+        mode: Mode,
+    ) -> Result<Option<Judged>> {
         let mut complete = true;
         for entry in candidates {
             complete &= self.want(entry.ino.object(), mode);
@@ -293,11 +342,14 @@ impl<'a> Work<'a> {
                 Err(error) => return Err(error),
             }
         }
-        judged.valid.sort_by_key(|entry| std::cmp::Reverse(entry.seq));
+        judged
+            .valid
+            .sort_by_key(|entry| std::cmp::Reverse(entry.seq));
         Ok(Some(judged))
     }
 
-    /// Whether the inode of an entry has the matching parent record. The caller must hold the inode's token.
+    /// Whether the inode of an entry has the matching parent record. The caller must hold the
+    /// inode's token.
     async fn is_alive(&mut self, dir: Ino, hash: u64, entry: &Entry) -> Result<bool> {
         if present(self.load(entry.ino).await)?.is_none() {
             if !entry.flagged && self.fs.is_snapshot.get().is_some() {
@@ -313,28 +365,61 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Finds a name in a loaded directory and judges its candidates (rule 2). Returns `None` if tokens are missing.
-    pub(crate) async fn resolve(&mut self, dir: Ino, name: &[u8], mode: Mode) -> Result<Option<Resolved>> {
+    /// Finds a name in a loaded directory and judges its candidates (rule 2). Returns `None` if
+    /// tokens are missing.
+    pub(crate) async fn resolve(
+        &mut self,
+        dir: Ino,
+        name: &[u8],
+        mode: Mode,
+    ) -> Result<Option<Resolved>> {
         match self.resolve_damaged(dir, name, mode).await? {
-            Some(Resolved { damage: Some(error), .. }) => Err(error),
+            Some(Resolved {
+                damage: Some(error),
+                ..
+            }) => Err(error),
             resolved => Ok(resolved),
         }
     }
 
-    /// Like `resolve`, but accepts damaged candidates. For callers that remove or replace the name, whatever it leads to.
-    pub(crate) async fn resolve_damaged(&mut self, dir: Ino, name: &[u8], mode: Mode) -> Result<Option<Resolved>> {
+    /// Like `resolve`, but accepts damaged candidates. For callers that remove or replace the name,
+    /// whatever it leads to.
+    pub(crate) async fn resolve_damaged(
+        &mut self,
+        dir: Ino,
+        name: &[u8],
+        mode: Mode,
+    ) -> Result<Option<Resolved>> {
         let hash = self.fs.hash.of(name);
         let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
         let (bucket, leaf) = directory::bucket(self.tx.source(), inode, hash).await?;
         let counter = directory::counter(inode, &leaf)?;
         let candidates: Vec<Entry> = bucket.of(name).cloned().collect();
-        let Some(judged) = self.judge_all(dir, hash, &candidates, mode).await? else { return Ok(None) };
-        let Judged { valid, invalid, damaged, damage } = judged;
-        Ok(Some(Resolved { dir, name: name.to_vec(), hash, bucket, counter, valid, invalid, damaged, damage }))
+        let Some(judged) = self.judge_all(dir, hash, &candidates, mode).await? else {
+            return Ok(None);
+        };
+        let Judged {
+            valid,
+            invalid,
+            damaged,
+            damage,
+        } = judged;
+        Ok(Some(Resolved {
+            dir,
+            name: name.to_vec(),
+            hash,
+            bucket,
+            counter,
+            valid,
+            invalid,
+            damaged,
+            damage,
+        }))
     }
 
-    /// The parent record that makes the name of a loaded directory. Returns `None` if tokens are missing. A directory has
-    /// more than one record only after a crash during an exchange of directories.
+    /// The parent record that makes the name of a loaded directory. Returns `None` if tokens are
+    /// missing. A directory has more than one record only after a crash during an exchange of
+    /// directories.
     pub(crate) async fn above(&mut self, ino: Ino) -> Result<Option<Parent>> {
         let records = self.inodes.get(&ino).ok_or(FsError::Stale)?.parents.clone();
         let first = *records.first().ok_or(FsError::NotFound)?;
@@ -348,9 +433,18 @@ impl<'a> Work<'a> {
             }
             let inode = self.inodes.get(&dir).ok_or(FsError::Stale)?;
             let (bucket, _) = directory::bucket(self.tx.source(), inode, record.hash).await?;
-            let Some(entry) = bucket.entries.iter().find(|entry| entry.ino == ino && entry.seq == record.seq) else { continue };
+            let Some(entry) = bucket
+                .entries
+                .iter()
+                .find(|entry| entry.ino == ino && entry.seq == record.seq)
+            else {
+                continue;
+            };
             let candidates: Vec<Entry> = bucket.of(&entry.name).cloned().collect();
-            match self.judge(dir, record.hash, &candidates, Mode::Shared).await? {
+            match self
+                .judge(dir, record.hash, &candidates, Mode::Shared)
+                .await?
+            {
                 None => return Ok(None),
                 Some((valid, _)) if valid.first() == Some(entry) => return Ok(Some(*record)),
                 Some(_) => {}
@@ -368,16 +462,24 @@ impl<'a> Work<'a> {
                 return Ok(Some(false));
             }
             let listed = directory::list(self.tx.source(), inode, position, 16).await?;
-            let Some(last) = listed.last() else { return Ok(Some(true)) };
+            let Some(last) = listed.last() else {
+                return Ok(Some(true));
+            };
             position = last.position;
             for name in listed {
                 if !name.flagged() {
                     return Ok(Some(false));
                 }
-                match self.judge_all(dir, name.hash, &name.candidates, Mode::Shared).await? {
+                match self
+                    .judge_all(dir, name.hash, &name.candidates, Mode::Shared)
+                    .await?
+                {
                     None => return Ok(None),
-                    // A damaged inode may belong to the name, so the name counts. The user can remove it.
-                    Some(judged) if !judged.valid.is_empty() || !judged.damaged.is_empty() => return Ok(Some(false)),
+                    // A damaged inode may belong to the name, so the name counts. The user can
+                    // remove it.
+                    Some(judged) if !judged.valid.is_empty() || !judged.damaged.is_empty() => {
+                        return Ok(Some(false));
+                    }
                     Some(_) => {}
                 }
             }
@@ -385,22 +487,39 @@ impl<'a> Work<'a> {
     }
 
     /// Writes a bucket of a loaded directory. Returns the write that makes it durable.
-    pub(crate) async fn put(&mut self, dir: Ino, hash: u64, bucket: &Bucket, counter: u64, after: &[After]) -> Result<WriteId> {
+    pub(crate) async fn put(
+        &mut self,
+        dir: Ino,
+        hash: u64,
+        bucket: &Bucket,
+        counter: u64,
+        after: &[After],
+    ) -> Result<WriteId> {
         let inode = self.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
         self.changes_names = true;
         directory::put(&mut self.tx, inode, hash, bucket, counter, after).await
     }
 
-    /// Edges for a new entry in a directory: it comes after the entry blocks of the directory's own name. This extends rule 9 to
-    /// the subtree below a name. Otherwise a crash could keep the file but not the directory in which it was created.
+    /// Edges for a new entry in a directory: it comes after the entry blocks of the directory's own
+    /// name. This extends rule 9 to the subtree below a name. Otherwise a crash could keep the file
+    /// but not the directory in which it was created.
     pub(crate) fn name_of_dir(&self, dir: Ino) -> impl Iterator<Item = After> + use<> {
-        self.fs.name_blocks(dir).into_iter().filter(move |block| *block != dir.block()).map(After::Block)
+        self.fs
+            .name_blocks(dir)
+            .into_iter()
+            .filter(move |block| *block != dir.block())
+            .map(After::Block)
     }
 
-    /// Sets the times of a directory whose entries are about to change. If a directory is about to get a name in it,
-    /// increments `subdirs`. After a crash that count can be too high, but never too low. So the write of the new entry
-    /// must come after the returned edges.
-    pub(crate) fn before_entry(&mut self, dir: Ino, now: Time, new_subdir: bool) -> Result<Vec<After>> {
+    /// Sets the times of a directory whose entries are about to change. If a directory is about to
+    /// get a name in it, increments `subdirs`. After a crash that count can be too high, but never
+    /// too low. So the write of the new entry must come after the returned edges.
+    pub(crate) fn before_entry(
+        &mut self,
+        dir: Ino,
+        now: Time,
+        new_subdir: bool,
+    ) -> Result<Vec<After>> {
         let inode = self.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
         inode.mtime = next_timestamp(now, inode.mtime);
         inode.ctime = next_timestamp(now, inode.ctime);
@@ -415,22 +534,33 @@ impl<'a> Work<'a> {
         Ok(vec![After::Write(inode.write(&mut self.tx, &[]))])
     }
 
-    /// Writes a directory's times after its entries have changed, and subtracts directories that have lost their names in
-    /// it from `subdirs`.
-    pub(crate) fn after_entry(&mut self, dir: Ino, now: Time, gone_subdirs: u32, entry: WriteId) -> Result<()> {
+    /// Writes a directory's times after its entries have changed, and subtracts directories that
+    /// have lost their names in it from `subdirs`.
+    pub(crate) fn after_entry(
+        &mut self,
+        dir: Ino,
+        now: Time,
+        gone_subdirs: u32,
+        entry: WriteId,
+    ) -> Result<()> {
         let inode = self.inodes.get_mut(&dir).ok_or(FsError::Stale)?;
         inode.mtime = next_timestamp(now, inode.mtime);
         inode.ctime = next_timestamp(now, inode.ctime);
         inode.subdirs = inode.subdirs.saturating_sub(gone_subdirs);
         let same = self.tx.newest(inode.ino.block()) == Some(entry);
-        let after = if same || gone_subdirs == 0 { Vec::new() } else { vec![After::Write(entry)] };
+        let after = if same || gone_subdirs == 0 {
+            Vec::new()
+        } else {
+            vec![After::Write(entry)]
+        };
         inode.write(&mut self.tx, &after);
         Ok(())
     }
 
     /// Like `commit`, for changes that no program would miss after a crash.
     pub(crate) async fn commit_expendable(mut self) -> Result<Held> {
-        (0..self.tx.len()).for_each(|write| self.tx.classify(WriteId(write), WriteClass::Expendable));
+        (0..self.tx.len())
+            .for_each(|write| self.tx.classify(WriteId(write), WriteClass::Expendable));
         self.commit().await
     }
 
@@ -441,7 +571,9 @@ impl<'a> Work<'a> {
             self.fs.disk.hasten();
         }
         let orphans = || self.inodes.values().filter(|inode| inode.is_orphan());
-        orphans().filter(|inode| inode.is_directory()).for_each(|dir| self.fs.trees.removed(dir.ino));
+        orphans()
+            .filter(|inode| inode.is_directory())
+            .for_each(|dir| self.fs.trees.removed(dir.ino));
         if let Some(tell) = self.fs.on_removal.get() {
             orphans().for_each(|inode| tell(&inode.attributes()));
         }

@@ -1,9 +1,12 @@
-//! Extended attributes: small ones in the inode's tail, the others in a chain of blocks (`format` has the layout).
+//! Extended attributes: small ones in the inode's tail, the others in a chain of blocks (`format`
+//! has the layout).
 //!
-//! A change writes a new chain and never modifies the old one in place. So the write of the inode is the only commit point.
+//! A change writes a new chain and never modifies the old one in place. So the write of the inode
+//! is the only commit point.
 //!
-//! In both places the attributes are a stream of records: `u8` name length, `u32` value length, name, value. Each block of
-//! the chain holds a part of the stream: `u32` length of the part, `u32` 0, the part.
+//! In both places the attributes are a stream of records: `u8` name length, `u32` value length,
+//! name, value. Each block of the chain holds a part of the stream: `u32` length of the part, `u32`
+//! 0, the part.
 //!
 //! POSIX ACLs are attributes as well. Setting an access list also sets the mode (`acl`).
 //!
@@ -12,10 +15,12 @@
 use super::time::next_timestamp;
 use crate::acl::Acl;
 use crate::store::format::{
-    ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_AT, ATTRIBUTES_NEXT_AT, NAME_MAX, check_header, get_u32, get_u64, magic, put_header,
-    put_u32, put_u64,
+    ATTRIBUTE_BLOCKS_MAX, ATTRIBUTES_AT, ATTRIBUTES_NEXT_AT, NAME_MAX, check_header, get_u32,
+    get_u64, magic, put_header, put_u32, put_u64,
 };
-use crate::store::inode::{APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IMMUTABLE, Inode};
+use crate::store::inode::{
+    APPEND_ONLY, FileKind, HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IMMUTABLE, Inode,
+};
 use crate::store::transaction::{Source, Transaction};
 use crate::{FileSystem, FsError, Ino, Result, acl};
 use bytes::Bytes;
@@ -43,18 +48,19 @@ pub enum SetMode {
     Create,
     /// The attribute must exist.
     Replace,
-    /// Both conditions, so that the call always fails. It reports the same error as other file systems.
+    /// Both conditions, so that the call always fails. It reports the same error as other file
+    /// systems.
     Both,
 }
 
 pub(crate) type Attributes = VecMap<Vec<u8>, Bytes>;
 
-/// Decides whether an inode's access control lists can be changed, and whether the change clears set-group-id. It gets the
-/// inode's attributes while the token is held.
+/// Decides whether an inode's access control lists can be changed, and whether the change clears
+/// set-group-id. It gets the inode's attributes while the token is held.
 pub type PermitList<'a> = &'a (dyn Fn(&crate::Attributes) -> Result<bool> + Sync);
 
-/// The capabilities of a program. Writing or truncating the file removes them, and so does a change of its owner.
-/// `Inode::flags` says whether there are any.
+/// The capabilities of a program. Writing or truncating the file removes them, and so does a change
+/// of its owner. `Inode::flags` says whether there are any.
 const CAPABILITY: &[u8] = b"security.capability";
 
 fn check_name(name: &[u8]) -> Result<()> {
@@ -82,7 +88,10 @@ fn parse(mut stream: Bytes, at: BlockNo, into: &mut Attributes) -> Result<()> {
             return Err(bad());
         }
         let name = stream.slice(RECORD_HEAD..RECORD_HEAD + name_len).to_vec();
-        into.insert(name, stream.slice(RECORD_HEAD + name_len..RECORD_HEAD + name_len + value_len));
+        into.insert(
+            name,
+            stream.slice(RECORD_HEAD + name_len..RECORD_HEAD + name_len + value_len),
+        );
         stream = stream.slice(RECORD_HEAD + name_len + value_len..);
     }
     Ok(())
@@ -102,13 +111,22 @@ pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<Bloc
     while next != 0 {
         let block = BlockNo::unpack(next);
         if blocks.len() == ATTRIBUTE_BLOCKS_MAX {
-            return Err(FsError::corrupt(block, "the chain of extended attributes has no end"));
+            return Err(FsError::corrupt(
+                block,
+                "the chain of extended attributes has no end",
+            ));
         }
         let bytes = source.read(inode.object(), block).await?;
         check_header(&bytes, magic::ATTRIBUTES, block)?;
         let len = get_u32(&bytes, ATTRIBUTES_AT) as usize;
-        if get_u64(&bytes, 16) != inode.ino.0 || get_u64(&bytes, 24) != inode.generation || len > STREAM_LEN {
-            return Err(FsError::corrupt(block, "extended attributes of another inode"));
+        if get_u64(&bytes, 16) != inode.ino.0
+            || get_u64(&bytes, 24) != inode.generation
+            || len > STREAM_LEN
+        {
+            return Err(FsError::corrupt(
+                block,
+                "extended attributes of another inode",
+            ));
         }
         stream.extend_from_slice(&bytes[STREAM_AT..STREAM_AT + len]);
         blocks.push(block);
@@ -119,20 +137,38 @@ pub(crate) async fn chain(source: Source<'_>, inode: &Inode) -> Result<(Vec<Bloc
 
 pub(crate) async fn all(source: Source<'_>, inode: &Inode) -> Result<Attributes> {
     let mut attributes = Attributes::new();
-    parse(inode.attributes_inline.clone(), inode.ino.block(), &mut attributes)?;
+    parse(
+        inode.attributes_inline.clone(),
+        inode.ino.block(),
+        &mut attributes,
+    )?;
     if inode.attribute_block != 0 {
         let (_, stream) = chain(source, inode).await?;
-        parse(stream, BlockNo::unpack(inode.attribute_block), &mut attributes)?;
+        parse(
+            stream,
+            BlockNo::unpack(inode.attribute_block),
+            &mut attributes,
+        )?;
     }
     Ok(attributes)
 }
 
 /// The flags that an inode must have with these attributes.
 fn flags_for(inode: &Inode, attributes: &Attributes) -> u32 {
-    let flagged = [(CAPABILITY, HAS_CAPABILITY), (acl::ACCESS, HAS_ACCESS_ACL), (acl::DEFAULT, HAS_DEFAULT_ACL)];
+    let flagged = [
+        (CAPABILITY, HAS_CAPABILITY),
+        (acl::ACCESS, HAS_ACCESS_ACL),
+        (acl::DEFAULT, HAS_DEFAULT_ACL),
+    ];
     flagged
         .into_iter()
-        .fold(inode.flags, |flags, (name, flag)| if attributes.contains_key(name) { flags | flag } else { flags & !flag })
+        .fold(inode.flags, |flags, (name, flag)| {
+            if attributes.contains_key(name) {
+                flags | flag
+            } else {
+                flags & !flag
+            }
+        })
 }
 
 /// Reads all attributes of an inode, and returns the flags that it must have.
@@ -140,20 +176,34 @@ pub(crate) async fn expected_flags(source: Source<'_>, inode: &Inode) -> Result<
     Ok(flags_for(inode, &all(source, inode).await?))
 }
 
-/// Encodes the attributes for the inode (the smallest ones, as many as fit) and those for the chain.
+/// Encodes the attributes for the inode (the smallest ones, as many as fit) and those for the
+/// chain.
 fn place(attributes: &Attributes, free_space: usize) -> (Vec<u8>, Vec<u8>) {
     let mut order: Vec<(&Vec<u8>, &Bytes)> = attributes.iter().collect();
     order.sort_by_key(|(name, value)| name.len() + value.len());
     let (mut inline, mut stream) = (Vec::new(), Vec::new());
     for (name, value) in order {
         let fits = inline.len() + RECORD_HEAD + name.len() + value.len() <= free_space;
-        encode(name, value, if fits && stream.is_empty() { &mut inline } else { &mut stream });
+        encode(
+            name,
+            value,
+            if fits && stream.is_empty() {
+                &mut inline
+            } else {
+                &mut stream
+            },
+        );
     }
     (inline, stream)
 }
 
-/// Writes a new chain, from its end to its beginning. Returns its first block, and the edges for the write of the inode.
-async fn write_chain(tx: &mut Transaction<'_>, inode: &mut Inode, stream: &[u8]) -> Result<(u64, Vec<After>)> {
+/// Writes a new chain, from its end to its beginning. Returns its first block, and the edges for
+/// the write of the inode.
+async fn write_chain(
+    tx: &mut Transaction<'_>,
+    inode: &mut Inode,
+    stream: &[u8],
+) -> Result<(u64, Vec<After>)> {
     let (mut next, mut after) = (0, Vec::new());
     for part in stream.chunks(STREAM_LEN).rev() {
         let block = tx.alloc(Some(inode.ino.block()), 1).await?.start;
@@ -166,7 +216,13 @@ async fn write_chain(tx: &mut Transaction<'_>, inode: &mut Inode, stream: &[u8])
         put_u32(&mut bytes, ATTRIBUTES_AT, part.len() as u32);
         bytes[STREAM_AT..STREAM_AT + part.len()].copy_from_slice(part);
         let tag = inode.tag(Kind::Attribute, 0);
-        after.push(After::Write(tx.write(inode.object(), block, Bytes::from(bytes), tag, &[])));
+        after.push(After::Write(tx.write(
+            inode.object(),
+            block,
+            Bytes::from(bytes),
+            tag,
+            &[],
+        )));
         next = block.pack();
     }
     Ok((next, after))
@@ -176,27 +232,38 @@ impl FileSystem {
     /// The value of an attribute.
     ///
     /// # Errors
-    /// `NoData` if there is none; `NotSupported` for other namespaces; `Stale`, `Corrupt`, those of the disk.
+    /// `NoData` if there is none; `NotSupported` for other namespaces; `Stale`, `Corrupt`, those of
+    /// the disk.
     pub fn get_xattr<'a>(&'a self, ino: Ino, name: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>>> {
         Box::pin(async move {
             check_name(name)?;
             // The kernel reads the access lists and the labels of each directory on a path.
-            let fs =
-                if name.starts_with(b"system.") || name.starts_with(b"security.") { self.for_look_up() } else { self.clone() };
+            let fs = if name.starts_with(b"system.") || name.starts_with(b"security.") {
+                self.for_look_up()
+            } else {
+                self.clone()
+            };
             let attributes = fs.again(|| fs.xattrs(ino)).await?;
-            attributes.get(name).map(|value| value.to_vec()).ok_or(FsError::NoData)
+            attributes
+                .get(name)
+                .map(|value| value.to_vec())
+                .ok_or(FsError::NoData)
         })
     }
 
-    /// The names of all attributes, each followed by a zero byte. Names that only administrators can see are left out
-    /// unless `privileged` is set.
+    /// The names of all attributes, each followed by a zero byte. Names that only administrators
+    /// can see are left out unless `privileged` is set.
     pub fn list_xattr(&self, ino: Ino, privileged: bool) -> BoxFuture<'_, Result<Vec<u8>>> {
         Box::pin(async move {
             // Newer versions of `ls -l` ask this of each file.
             let fs = self.for_look_up();
             let attributes = fs.again(|| fs.xattrs(ino)).await?;
-            let names = attributes.keys().filter(|name| privileged || !name.starts_with(b"trusted."));
-            Ok(names.flat_map(|name| name.iter().copied().chain(std::iter::once(0))).collect())
+            let names = attributes
+                .keys()
+                .filter(|name| privileged || !name.starts_with(b"trusted."));
+            Ok(names
+                .flat_map(|name| name.iter().copied().chain(std::iter::once(0)))
+                .collect())
         })
     }
 
@@ -208,13 +275,20 @@ impl FileSystem {
     /// Sets an attribute.
     ///
     /// # Errors
-    /// `Exists` or `NoData` if the condition `mode` fails; `TooBig` if the value is too long; `NoSpace`, which can mean
-    /// that the inode has too many attributes; and those of `get_xattr`.
-    pub fn set_xattr<'a>(&'a self, ino: Ino, name: &'a [u8], value: &'a [u8], mode: SetMode) -> BoxFuture<'a, Result<()>> {
+    /// `Exists` or `NoData` if the condition `mode` fails; `TooBig` if the value is too long;
+    /// `NoSpace`, which can mean that the inode has too many attributes; and those of `get_xattr`.
+    pub fn set_xattr<'a>(
+        &'a self,
+        ino: Ino,
+        name: &'a [u8],
+        value: &'a [u8],
+        mode: SetMode,
+    ) -> BoxFuture<'a, Result<()>> {
         self.set_xattr_with(ino, name, value, mode, &|_| Ok(false))
     }
 
-    /// Sets an attribute. For an access control list, `permit` must allow it, and can clear set-group-id.
+    /// Sets an attribute. For an access control list, `permit` must allow it, and can clear
+    /// set-group-id.
     pub fn set_xattr_with<'a>(
         &'a self,
         ino: Ino,
@@ -255,7 +329,12 @@ impl FileSystem {
     }
 
     /// Removes an attribute. For an access control list, `permit` must allow it.
-    pub fn remove_xattr_with<'a>(&'a self, ino: Ino, name: &'a [u8], permit: PermitList<'a>) -> BoxFuture<'a, Result<()>> {
+    pub fn remove_xattr_with<'a>(
+        &'a self,
+        ino: Ino,
+        name: &'a [u8],
+        permit: PermitList<'a>,
+    ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             check_name(name)?;
             let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
@@ -264,7 +343,8 @@ impl FileSystem {
                     permit(&inode.attributes())?;
                 }
                 match attributes.remove(name) {
-                    // A missing list says the same as the mode, so a caller can remove it again and again.
+                    // A missing list says the same as the mode, so a caller can remove it again and
+                    // again.
                     None if !is_acl => Err(FsError::NoData),
                     _ => Ok(()),
                 }
@@ -273,7 +353,11 @@ impl FileSystem {
         })
     }
 
-    async fn change_xattrs(&self, ino: Ino, change: impl FnOnce(&mut Inode, &mut Attributes) -> Result<()>) -> Result<()> {
+    async fn change_xattrs(
+        &self,
+        ino: Ino,
+        change: impl FnOnce(&mut Inode, &mut Attributes) -> Result<()>,
+    ) -> Result<()> {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
         inode.refuse_if(IMMUTABLE | APPEND_ONLY)?;
         let mut tx = self.transaction();
@@ -284,7 +368,8 @@ impl FileSystem {
     }
 }
 
-/// Consequences of a change of an inode's attributes: edges for the write of the inode, and blocks to free after it.
+/// Consequences of a change of an inode's attributes: edges for the write of the inode, and blocks
+/// to free after it.
 #[derive(Default)]
 pub(super) struct Changed {
     pub(super) after: Vec<After>,
@@ -325,11 +410,20 @@ pub(super) async fn change_attributes(
     let (first, after) = write_chain(tx, inode, &stream).await?;
     inode.attribute_block = first;
     inode.blocks = inode.blocks.saturating_sub(old_blocks.len() as u64);
-    Ok(Changed { after, free: old_blocks })
+    Ok(Changed {
+        after,
+        free: old_blocks,
+    })
 }
 
-/// Sets a list. An access list also sets the mode, and is not stored if the mode alone grants the same rights.
-fn set_acl(inode: &mut Inode, attributes: &mut Attributes, name: &[u8], value: &[u8]) -> Result<()> {
+/// Sets a list. An access list also sets the mode, and is not stored if the mode alone grants the
+/// same rights.
+fn set_acl(
+    inode: &mut Inode,
+    attributes: &mut Attributes,
+    name: &[u8],
+    value: &[u8],
+) -> Result<()> {
     let is_default = name == acl::DEFAULT;
     let list = Acl::decode(value)?;
     match inode.kind() {
@@ -349,7 +443,9 @@ fn set_acl(inode: &mut Inode, attributes: &mut Attributes, name: &[u8], value: &
 }
 
 fn list_of(attributes: &Attributes, name: &[u8]) -> Result<Option<Acl>> {
-    attributes.get(name).map_or(Ok(None), |bytes| Acl::decode(bytes))
+    attributes
+        .get(name)
+        .map_or(Ok(None), |bytes| Acl::decode(bytes))
 }
 
 /// Adapts an inode's access list after its mode was set. The caller must write the inode.
@@ -359,16 +455,24 @@ pub(super) async fn follow_mode(tx: &mut Transaction<'_>, inode: &mut Inode) -> 
     }
     change_attributes(tx, inode, |inode, attributes| {
         if let Some(list) = list_of(attributes, acl::ACCESS)? {
-            attributes.insert(acl::ACCESS.to_vec(), Bytes::from(list.with_mode(inode.mode).encode()));
+            attributes.insert(
+                acl::ACCESS.to_vec(),
+                Bytes::from(list.with_mode(inode.mode).encode()),
+            );
         }
         Ok(())
     })
     .await
 }
 
-/// Applies the default list of a directory to a new inode in it. Without a list, `umask` clears bits of the mode instead.
-/// The caller must write the inode.
-pub(super) async fn inherit(tx: &mut Transaction<'_>, dir: &Inode, inode: &mut Inode, umask: u32) -> Result<Changed> {
+/// Applies the default list of a directory to a new inode in it. Without a list, `umask` clears
+/// bits of the mode instead. The caller must write the inode.
+pub(super) async fn inherit(
+    tx: &mut Transaction<'_>,
+    dir: &Inode,
+    inode: &mut Inode,
+    umask: u32,
+) -> Result<Changed> {
     if inode.kind() == FileKind::Symlink {
         return Ok(Changed::default());
     }
@@ -394,8 +498,12 @@ pub(super) async fn inherit(tx: &mut Transaction<'_>, dir: &Inode, inode: &mut I
     .await
 }
 
-/// Removes a program's capabilities, because its data or owner changes. The caller must write the inode.
-pub(super) async fn drop_capability(tx: &mut Transaction<'_>, inode: &mut Inode) -> Result<Changed> {
+/// Removes a program's capabilities, because its data or owner changes. The caller must write the
+/// inode.
+pub(super) async fn drop_capability(
+    tx: &mut Transaction<'_>,
+    inode: &mut Inode,
+) -> Result<Changed> {
     if inode.flags & HAS_CAPABILITY == 0 {
         return Ok(Changed::default());
     }
@@ -425,14 +533,24 @@ mod tests {
         parse(Bytes::from(stream.clone()), block, &mut again).unwrap();
         assert_eq!(again, attributes);
         for len in 1..40 {
-            assert!(parse(Bytes::from(stream[..len].to_vec()), block, &mut Attributes::new()).is_err());
+            assert!(
+                parse(
+                    Bytes::from(stream[..len].to_vec()),
+                    block,
+                    &mut Attributes::new()
+                )
+                .is_err()
+            );
         }
     }
 
     #[test]
     fn unknown_attribute_namespaces_are_refused() {
         assert!(check_name(b"user.x").is_ok());
-        assert!(matches!(check_name(b"user."), Err(FsError::Invalid(_))), "as on ext4");
+        assert!(
+            matches!(check_name(b"user."), Err(FsError::Invalid(_))),
+            "as on ext4"
+        );
         assert_eq!(check_name(b"user"), Err(FsError::NotSupported));
         assert!(check_name(acl::ACCESS).is_ok());
         assert_eq!(check_name(b"system.other"), Err(FsError::NotSupported));

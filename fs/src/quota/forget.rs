@@ -1,9 +1,10 @@
-//! Removes the accounts of projects that no inode names any more, so that the quota file does not grow with each removed
-//! directory.
+//! Removes the accounts of projects that no inode names any more, so that the quota file does not
+//! grow with each removed directory.
 //!
 //! Invariants:
 //! - An account stays while a snapshot has its directory, because a restore brings the quota back.
-//! - The account with the highest number stays. So no number returns, and no fence of a tenancy meets a new project.
+//! - The account with the highest number stays. So no number returns, and no fence of a tenancy
+//!   meets a new project.
 
 use super::quota_file::{Account, QuotaFile};
 use crate::charges::{Amount, Who};
@@ -20,18 +21,30 @@ const PORTION: usize = 64;
 
 /// The projects without a use, and without other projects inside.
 fn unused(accounts: Vec<(Who, Account)>) -> Vec<(u32, Account)> {
-    let project = |(who, account)| if let Who::Project(id @ 1..) = who { Some((id, account)) } else { None };
+    let project = |(who, account)| {
+        if let Who::Project(id @ 1..) = who {
+            Some((id, account))
+        } else {
+            None
+        }
+    };
     let mut all: Vec<(u32, Account)> = accounts.into_iter().filter_map(project).collect();
-    let parents = BTreeSet::from_iter(all.iter().filter_map(|(_, account)| Some(account.project?.parent)));
+    let parents = BTreeSet::from_iter(
+        all.iter()
+            .filter_map(|(_, account)| Some(account.project?.parent)),
+    );
     all.pop();
     all.retain(|(id, account)| {
-        account.used == Amount::ZERO && !parents.contains(id) && account.project.is_none_or(|project| project.is_marked)
+        account.used == Amount::ZERO
+            && !parents.contains(id)
+            && account.project.is_none_or(|project| project.is_marked)
     });
     all
 }
 
 impl FileSystem {
-    /// The projects whose directories are gone for good or have lost their quotas, and whose accounts seem to be empty.
+    /// The projects whose directories are gone for good or have lost their quotas, and whose
+    /// accounts seem to be empty.
     pub fn dead_projects(&self) -> BoxFuture<'_, Result<BTreeSet<u32>>> {
         Box::pin(async move {
             let (fs, mut dead) = (self.for_look_up(), BTreeSet::new());
@@ -54,18 +67,23 @@ impl FileSystem {
         })
     }
 
-    /// Removes the accounts of those among the `dead_projects` that are still empty. The accounts must be exact, and no count may run.
+    /// Removes the accounts of those among the `dead_projects` that are still empty. The accounts
+    /// must be exact, and no count may run.
     pub fn forget_projects<'a>(&'a self, dead: &'a BTreeSet<u32>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             loop {
                 let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
-                let unused = unused(quota_file.accounts().await?).into_iter().map(|(id, _)| id);
+                let unused = unused(quota_file.accounts().await?)
+                    .into_iter()
+                    .map(|(id, _)| id);
                 let some = Vec::from_iter(unused.filter(|id| dead.contains(id)).take(PORTION));
                 if some.is_empty() {
                     return Ok(());
                 }
                 for id in some {
-                    quota_file.set(Who::Project(id), &Account::default()).await?;
+                    quota_file
+                        .set(Who::Project(id), &Account::default())
+                        .await?;
                 }
                 quota_file.save().await?;
             }

@@ -1,6 +1,8 @@
-//! Makes a directory a project, or dissolves one. Both mark the inodes below it, while programs use them.
+//! Makes a directory a project, or dissolves one. Both mark the inodes below it, while programs use
+//! them.
 //!
-//! A walk marks each directory before it lists it. So new inodes inherit the mark, and a rename can hide a name only for one pass.
+//! A walk marks each directory before it lists it. So new inodes inherit the mark, and a rename can
+//! hide a name only for one pass.
 
 use super::quota_file::{Account, Project, QuotaFile};
 use crate::charges::{DEPTH_MAX, Who};
@@ -27,7 +29,11 @@ struct Marking {
     inner: BTreeSet<u32>,
 }
 
-async fn change_in(mut quota_file: QuotaFile<'_>, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
+async fn change_in(
+    mut quota_file: QuotaFile<'_>,
+    id: u32,
+    change: &(dyn Fn(&mut Account, &mut Project) + Sync),
+) -> Result<()> {
     let mut account = quota_file.account(Who::Project(id)).await?;
     let mut project = account.project.ok_or(FsError::Stale)?;
     let parent = project.parent;
@@ -36,7 +42,15 @@ async fn change_in(mut quota_file: QuotaFile<'_>, id: u32, change: &(dyn Fn(&mut
         // Its use moves to other accounts, although no inode changes.
         quota_file.call_for_count().await?;
     }
-    quota_file.set(Who::Project(id), &Account { project: Some(project), ..account }).await?;
+    quota_file
+        .set(
+            Who::Project(id),
+            &Account {
+                project: Some(project),
+                ..account
+            },
+        )
+        .await?;
     quota_file.save().await
 }
 
@@ -51,45 +65,77 @@ impl FileSystem {
             if !inode.is_directory() {
                 return Err(FsError::NotDirectory);
             }
-            let is_own = |own: Project| (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false);
-            let found = self.accounts().await?.into_iter().find(|(_, account)| account.project.is_some_and(is_own));
-            Ok(if let Some((Who::Project(id), _)) = found { Some(id) } else { (dir == self.root()).then_some(0) })
+            let is_own = |own: Project| {
+                (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false)
+            };
+            let found = self
+                .accounts()
+                .await?
+                .into_iter()
+                .find(|(_, account)| account.project.is_some_and(is_own));
+            Ok(if let Some((Who::Project(id), _)) = found {
+                Some(id)
+            } else {
+                (dir == self.root()).then_some(0)
+            })
         })
     }
 
-    /// The project on which a tenancy of a directory rests. All inodes below the directory must name it, or they would pass the fence.
+    /// The project on which a tenancy of a directory rests. All inodes below the directory must
+    /// name it, or they would pass the fence.
     ///
     /// # Errors
     /// `Invalid` if the directory has no such project; `Stale`, those of the disk.
     pub fn project_for_tenant(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
         Box::pin(async move {
             let (inode, accounts) = (self.for_look_up().inode(dir).await?, self.accounts().await?);
-            let is_own = |own: &Project| (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false);
-            let own = accounts.iter().find(|(who, _)| *who == Who::Project(inode.project));
+            let is_own = |own: &Project| {
+                (own.dir, own.generation, own.is_dissolved) == (dir, inode.generation, false)
+            };
+            let own = accounts
+                .iter()
+                .find(|(who, _)| *who == Who::Project(inode.project));
             let is_inner = |(_, other): &(Who, Account)| {
-                other.project.is_some_and(|inner| inner.parent == inode.project && (other.used.files != 0 || !inner.is_marked))
+                other.project.is_some_and(|inner| {
+                    inner.parent == inode.project && (other.used.files != 0 || !inner.is_marked)
+                })
             };
             match own.and_then(|(_, account)| account.project).filter(is_own) {
-                None => Err(FsError::Invalid("it has no quota of its own; see 'pulsar quota set'")),
-                Some(own) if !own.is_marked => Err(FsError::Invalid("its quota is not complete yet; try again")),
-                Some(_) if accounts.iter().any(is_inner) => {
-                    Err(FsError::Invalid("a directory inside it has a quota; see 'pulsar quota list' and 'pulsar quota remove'"))
+                None => Err(FsError::Invalid(
+                    "it has no quota of its own; see 'pulsar quota set'",
+                )),
+                Some(own) if !own.is_marked => {
+                    Err(FsError::Invalid("its quota is not complete yet; try again"))
                 }
+                Some(_) if accounts.iter().any(is_inner) => Err(FsError::Invalid(
+                    "a directory inside it has a quota; see 'pulsar quota list' and 'pulsar quota \
+                     remove'",
+                )),
                 Some(_) => Ok(inode.project),
             }
         })
     }
 
-    /// Opens the quota file for a change that moves inodes out of a project. These would pass the fence of a tenancy.
+    /// Opens the quota file for a change that moves inodes out of a project. These would pass the
+    /// fence of a tenancy.
     ///
-    /// The question comes under the token, and a new tenant reads the quota file after its grant. So one of the two sees the other.
+    /// The question comes under the token, and a new tenant reads the quota file after its grant.
+    /// So one of the two sees the other.
     async fn open_to_split(&self, project: u32) -> Result<QuotaFile<'_>> {
         let quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
         // The root's project takes no tenant.
-        match if project == 0 { Some(false) } else { self.disk().has_tenant(project).await } {
+        match if project == 0 {
+            Some(false)
+        } else {
+            self.disk().has_tenant(project).await
+        } {
             Some(false) => Ok(quota_file),
-            Some(true) => Err(FsError::Invalid("the directory belongs to a volume that is in use; see 'pulsar volume list'")),
-            None => Err(FsError::Invalid("no majority answers; see 'pulsar status', and try again")),
+            Some(true) => Err(FsError::Invalid(
+                "the directory belongs to a volume that is in use; see 'pulsar volume list'",
+            )),
+            None => Err(FsError::Invalid(
+                "no majority answers; see 'pulsar status', and try again",
+            )),
         }
     }
 
@@ -101,7 +147,8 @@ impl FileSystem {
                 is_empty = false;
                 false
             };
-            self.read_directory_unnoticed(dir, 2, &mut note, Detail::Attributes).await?;
+            self.read_directory_unnoticed(dir, 2, &mut note, Detail::Attributes)
+                .await?;
             Ok(is_empty)
         })
     }
@@ -109,15 +156,20 @@ impl FileSystem {
     /// Whether [`FileSystem::mark_projects`] has work.
     pub fn has_unmarked(&self) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
-            Ok(self.accounts().await?.iter().any(|(_, account)| account.project.is_some_and(|project| !project.is_marked)))
+            Ok(self
+                .accounts()
+                .await?
+                .iter()
+                .any(|(_, account)| account.project.is_some_and(|project| !project.is_marked)))
         })
     }
 
-    /// Gives a directory a project, which [`FileSystem::mark_projects`] must fill. Only one caller may change projects at a time,
-    /// and it must finish all earlier markings first.
+    /// Gives a directory a project, which [`FileSystem::mark_projects`] must fill. Only one caller
+    /// may change projects at a time, and it must finish all earlier markings first.
     ///
     /// # Errors
-    /// `Invalid` if projects would nest too deeply, or in one with a tenant; `NoSpace`, `Stale`, those of the disk.
+    /// `Invalid` if projects would nest too deeply, or in one with a tenant; `NoSpace`, `Stale`,
+    /// those of the disk.
     pub fn add_project(&self, dir: Ino) -> BoxFuture<'_, Result<u32>> {
         Box::pin(async move {
             let inode = self.inode(dir).await?;
@@ -126,21 +178,46 @@ impl FileSystem {
                 Who::Project(id @ 1..) => Some((id, account.project.unwrap_or_default().parent)),
                 _ => None,
             };
-            let parents = BTreeMap::from_iter(quota_file.accounts().await?.into_iter().filter_map(parent_of));
-            let chain = |id: &u32| successors(Some(*id), |id| parents.get(id).copied()).take(DEPTH_MAX + 1);
-            let inner_depth = parents.keys().filter_map(|id| chain(id).position(|id| id == inode.project)).max().unwrap_or(0);
+            let parents = BTreeMap::from_iter(
+                quota_file
+                    .accounts()
+                    .await?
+                    .into_iter()
+                    .filter_map(parent_of),
+            );
+            let chain =
+                |id: &u32| successors(Some(*id), |id| parents.get(id).copied()).take(DEPTH_MAX + 1);
+            let inner_depth = parents
+                .keys()
+                .filter_map(|id| chain(id).position(|id| id == inode.project))
+                .max()
+                .unwrap_or(0);
             let id = parents.last_key_value().map_or(1, |(last, _)| last + 1);
             // All projects beside the new one might lie below it.
             if quota_file.chain(inode.project).await?.len() + inner_depth >= DEPTH_MAX {
                 return Err(FsError::Invalid("quotas nest at most 31 deep"));
             }
-            let project = Project { dir, generation: inode.generation, parent: inode.project, ..Project::default() };
-            quota_file.set(Who::Project(id), &Account { project: Some(project), ..Account::default() }).await?;
+            let project = Project {
+                dir,
+                generation: inode.generation,
+                parent: inode.project,
+                ..Project::default()
+            };
+            quota_file
+                .set(
+                    Who::Project(id),
+                    &Account {
+                        project: Some(project),
+                        ..Account::default()
+                    },
+                )
+                .await?;
             quota_file.save().await.map(|()| id)
         })
     }
 
-    /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes to the project around it.
+    /// Removes the limits of a project. [`FileSystem::mark_projects`] must then return its inodes
+    /// to the project around it.
     pub fn dissolve_project(&self, id: u32) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             change_in(self.open_to_split(id).await?, id, &|account, project| {
@@ -150,7 +227,11 @@ impl FileSystem {
         })
     }
 
-    async fn change_project(&self, id: u32, change: &(dyn Fn(&mut Account, &mut Project) + Sync)) -> Result<()> {
+    async fn change_project(
+        &self,
+        id: u32,
+        change: &(dyn Fn(&mut Account, &mut Project) + Sync),
+    ) -> Result<()> {
         change_in(QuotaFile::open(self, Mode::Exclusive).await?, id, change).await
     }
 
@@ -161,18 +242,40 @@ impl FileSystem {
     pub fn mark_projects<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             for (who, account) in self.accounts().await? {
-                let (Who::Project(id), Some(project)) = (who, account.project.filter(|project| !project.is_marked)) else {
+                let (Who::Project(id), Some(project)) =
+                    (who, account.project.filter(|project| !project.is_marked))
+                else {
                     continue;
                 };
-                let (from, to) = if project.is_dissolved { (id, project.parent) } else { (project.parent, id) };
-                let (mut marking, life) = (Marking { from, to, marked: 0, inner: BTreeSet::new() }, self.disk().life());
-                if self.inode(project.dir).await.is_ok_and(|dir| dir.generation == project.generation) {
+                let (from, to) = if project.is_dissolved {
+                    (id, project.parent)
+                } else {
+                    (project.parent, id)
+                };
+                let (mut marking, life) = (
+                    Marking {
+                        from,
+                        to,
+                        marked: 0,
+                        inner: BTreeSet::new(),
+                    },
+                    self.disk().life(),
+                );
+                if self
+                    .inode(project.dir)
+                    .await
+                    .is_ok_and(|dir| dir.generation == project.generation)
+                {
                     while self.mark_tree(project.dir, &mut marking, progress).await? {}
                 }
                 self.recall_shares().await?;
                 for inner in marking.inner {
                     let adopt = |_: &mut Account, inner: &mut Project| {
-                        inner.parent = if inner.parent == from { to } else { inner.parent }
+                        inner.parent = if inner.parent == from {
+                            to
+                        } else {
+                            inner.parent
+                        }
                     };
                     let _ = damage(self.change_project(inner, &adopt).await)?;
                 }
@@ -182,29 +285,49 @@ impl FileSystem {
                 if self.disk().life() != life {
                     return Err(sld::DiskError::Lost.into());
                 }
-                self.change_project(id, &|_, project| project.is_marked = true).await?;
+                self.change_project(id, &|_, project| project.is_marked = true)
+                    .await?;
             }
             Ok(())
         })
     }
 
     /// Returns whether the pass has marked anything.
-    async fn mark_tree(&self, top: Ino, marking: &mut Marking, progress: Progress<'_>) -> Result<bool> {
+    async fn mark_tree(
+        &self,
+        top: Ino,
+        marking: &mut Marking,
+        progress: Progress<'_>,
+    ) -> Result<bool> {
         let (before, mut seen, mut pending) = (marking.marked, 0, Vec::new());
-        pending.extend(Box::pin(self.mark(None, top, marking)).await?.then_some((top, 2)));
+        pending.extend(
+            Box::pin(self.mark(None, top, marking))
+                .await?
+                .then_some((top, 2)),
+        );
         while let Some((dir, cookie)) = pending.pop() {
             let mut entries = Vec::new();
             let mut take = |entry| {
                 entries.push(entry);
                 entries.len() < PORTION
             };
-            match damage(self.read_directory_unnoticed(dir, cookie, &mut take, Detail::Attributes).await) {
+            match damage(
+                self.read_directory_unnoticed(dir, cookie, &mut take, Detail::Attributes)
+                    .await,
+            ) {
                 Ok(_) | Err(FsError::NotDirectory) => {}
                 Err(error) => return Err(error),
             }
-            pending.extend(entries.last().filter(|_| entries.len() == PORTION).map(|last| (dir, last.next_cookie)));
+            pending.extend(
+                entries
+                    .last()
+                    .filter(|_| entries.len() == PORTION)
+                    .map(|last| (dir, last.next_cookie)),
+            );
             for entry in entries {
-                if Box::pin(self.mark(Some(dir), entry.ino, marking)).await? && entry.kind == FileKind::Directory {
+                if Box::pin(self.mark(Some(dir), entry.ino, marking)).await?
+                    && entry.kind == FileKind::Directory
+                {
                     pending.push((entry.ino, 2));
                 }
                 seen += 1;
@@ -216,22 +339,34 @@ impl FileSystem {
 
     /// Marks an inode if it is still in a directory. Returns whether it has the new project.
     async fn mark(&self, dir: Option<Ino>, ino: Ino, marking: &mut Marking) -> Result<bool> {
-        let Ok(inode) = damage(self.inode(ino).await)? else { return Ok(false) };
+        let Ok(inode) = damage(self.inode(ino).await)? else {
+            return Ok(false);
+        };
         if inode.project != marking.from {
-            marking.inner.extend((inode.project != marking.to && inode.is_directory()).then_some(inode.project));
+            marking.inner.extend(
+                (inode.project != marking.to && inode.is_directory()).then_some(inode.project),
+            );
             return Ok(inode.project == marking.to);
         }
         let (from, to) = (marking.from, marking.to);
-        let is_marked = damage(self.patiently(|| self.try_mark(dir, ino, from, to)).await)? == Ok(true);
+        let is_marked =
+            damage(self.patiently(|| self.try_mark(dir, ino, from, to)).await)? == Ok(true);
         marking.marked += u64::from(is_marked);
         Ok(is_marked)
     }
 
     async fn try_mark(&self, dir: Option<Ino>, ino: Ino, from: u32, to: u32) -> Result<bool> {
-        let mut work = self.begin_for(Duty::Upkeep, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self
+            .begin_for(
+                Duty::Upkeep,
+                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+            )
+            .await?;
         let mut inode = self.load(work.tx.source(), ino).await?;
         let records = parents::all(work.tx.source(), &inode).await?;
-        if inode.project != from || dir.is_some_and(|dir| records.iter().all(|record| record.dir != dir.0)) {
+        if inode.project != from
+            || dir.is_some_and(|dir| records.iter().all(|record| record.dir != dir.0))
+        {
             return Ok(false);
         }
         inode.project = to;
@@ -241,17 +376,25 @@ impl FileSystem {
 }
 
 impl FileSystem {
-    /// Makes a directory that a restore has put into another one, and all below it, follow the project there. A directory with a
-    /// project of its own keeps that.
+    /// Makes a directory that a restore has put into another one, and all below it, follow the
+    /// project there. A directory with a project of its own keeps that.
     pub(crate) async fn join_project(&self, dir: Ino, above: Ino) -> Result<()> {
         if !self.has_quotas() {
             return Ok(());
         }
-        let (from, to) = (self.inode(dir).await?.project, self.inode(above).await?.project);
+        let (from, to) = (
+            self.inode(dir).await?.project,
+            self.inode(above).await?.project,
+        );
         if from == to {
             return Ok(());
         }
-        let mut marking = Marking { from, to, marked: 0, inner: BTreeSet::new() };
+        let mut marking = Marking {
+            from,
+            to,
+            marked: 0,
+            inner: BTreeSet::new(),
+        };
         let is_own = self.project_at(dir).await? == Some(from);
         if is_own {
             marking.inner.insert(from);
@@ -260,9 +403,14 @@ impl FileSystem {
         for inner in marking.inner {
             let chain = QuotaFile::open(self, Mode::Shared).await?.chain(to).await?;
             // Projects must not nest in a circle, or too deeply.
-            let may_move = chain.len() < DEPTH_MAX / 2 && chain.iter().all(|(who, _)| *who != Who::Project(inner));
+            let may_move = chain.len() < DEPTH_MAX / 2
+                && chain.iter().all(|(who, _)| *who != Who::Project(inner));
             let adopt = |_: &mut Account, inner: &mut Project| {
-                inner.parent = if may_move && (is_own || inner.parent == from) { to } else { inner.parent };
+                inner.parent = if may_move && (is_own || inner.parent == from) {
+                    to
+                } else {
+                    inner.parent
+                };
             };
             self.recall_shares().await?;
             let _ = damage(self.change_project(inner, &adopt).await)?;

@@ -39,7 +39,8 @@ pub struct Project {
     pub generation: u64,
     /// The project around it, which pays for its inodes too.
     pub parent: u32,
-    /// Whether the administrator has removed it, so that its inodes return to the project around it.
+    /// Whether the administrator has removed it, so that its inodes return to the project around
+    /// it.
     pub is_dissolved: bool,
     /// Whether all inodes below the directory name the right project.
     pub is_marked: bool,
@@ -73,9 +74,18 @@ impl FileSystem {
     pub fn make_quota_file(&self) -> BoxFuture<'_, Result<Ino>> {
         Box::pin(async move {
             let mut work = self.begin_for(Duty::Bare, &mut Locks::new([])).await?;
-            let ino = Ino(work.tx.alloc(Some(self.root().block()), 1).await?.start.pack());
+            let ino = Ino(work
+                .tx
+                .alloc(Some(self.root().block()), 1)
+                .await?
+                .start
+                .pack());
             let _adopted = self.disk().adopt(ino.object());
-            let mut quota_file = QuotaFile { work, inode: self.empty_quota_file(ino), life: self.disk().life() };
+            let mut quota_file = QuotaFile {
+                work,
+                inode: self.empty_quota_file(ino),
+                life: self.disk().life(),
+            };
             quota_file.call_for_count().await?;
             quota_file.save().await.map(|()| ino)
         })
@@ -83,18 +93,37 @@ impl FileSystem {
 
     fn empty_quota_file(&self, ino: Ino) -> Inode {
         // The check expects nothing of the values in the tree of a link.
-        let mut inode = Inode::new(ino, self.next_generation(), FileKind::Symlink.mode_bits(), 0, 0, self.now());
+        let mut inode = Inode::new(
+            ino,
+            self.next_generation(),
+            FileKind::Symlink.mode_bits(),
+            0,
+            0,
+            self.now(),
+        );
         inode.flags = QUOTA_FILE;
-        inode.add_record(Parent { dir: ino.0, hash: 0, seq: 0 }, b"quotas");
+        inode.add_record(
+            Parent {
+                dir: ino.0,
+                hash: 0,
+                seq: 0,
+            },
+            b"quotas",
+        );
         inode.make_tree();
         inode
     }
 
-    /// Replaces the damaged blocks of the quota file by empty ones. A count restores the use of their accounts, but not the
-    /// limits.
+    /// Replaces the damaged blocks of the quota file by empty ones. A count restores the use of
+    /// their accounts, but not the limits.
     pub(crate) async fn mend_quota_file(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         loop {
-            let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+            let mut work = self
+                .begin_for(
+                    Duty::Bare,
+                    &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+                )
+                .await?;
             let mut inode = match damage(self.load(work.tx.source(), ino).await)? {
                 Err(error @ FsError::TooNew(_)) => return Err(error),
                 loaded => loaded.unwrap_or_else(|_| self.empty_quota_file(ino)),
@@ -112,31 +141,60 @@ impl FileSystem {
     }
 
     pub(super) async fn flush_quota_file(&self, quota_file: Ino, life: Life) -> Result<()> {
-        self.disk().flush_quietly(&[FlushTarget::Object(quota_file.object())]).await?;
+        self.disk()
+            .flush_quietly(&[FlushTarget::Object(quota_file.object())])
+            .await?;
         // A loss of expendable blocks causes no error.
-        if self.disk().life() == life { Ok(()) } else { Err(DiskError::Lost.into()) }
+        if self.disk().life() == life {
+            Ok(())
+        } else {
+            Err(DiskError::Lost.into())
+        }
     }
 }
 
 impl<'a> QuotaFile<'a> {
     pub(super) async fn open(fs: &'a FileSystem, mode: Mode) -> Result<Self> {
-        let ino = Ino(fs.disk().snapshots().quota_file.ok_or(FsError::Invalid("the file system has no quotas"))?);
+        let ino = Ino(fs
+            .disk()
+            .snapshots()
+            .quota_file
+            .ok_or(FsError::Invalid("the file system has no quotas"))?);
         let mut locks = Locks::new([(ino.object(), mode)]);
-        let mut work = if mode == Mode::Shared { fs.begin_read(&mut locks).await? } else { fs.begin(&mut locks).await? };
+        let mut work = if mode == Mode::Shared {
+            fs.begin_read(&mut locks).await?
+        } else {
+            fs.begin(&mut locks).await?
+        };
         work.tx.set_duty(Duty::Bare);
         let inode = fs.load(work.tx.source(), ino).await?;
-        Ok(QuotaFile { work, inode, life: fs.disk().life() })
+        Ok(QuotaFile {
+            work,
+            inode,
+            life: fs.disk().life(),
+        })
     }
 
     fn decode<T: DeserializeOwned>(&self, value: &[u8]) -> Result<T> {
-        postcard::from_bytes(value).map_err(|_| FsError::corrupt(self.inode.ino.block(), "an account of the quotas is damaged"))
+        postcard::from_bytes(value).map_err(|_| {
+            FsError::corrupt(
+                self.inode.ino.block(),
+                "an account of the quotas is damaged",
+            )
+        })
     }
 
     async fn get<T: DeserializeOwned + Default>(&self, key: u64) -> Result<T> {
-        btree::get(self.work.tx.source(), &self.inode, key).await?.map_or_else(|| Ok(T::default()), |value| self.decode(&value))
+        btree::get(self.work.tx.source(), &self.inode, key)
+            .await?
+            .map_or_else(|| Ok(T::default()), |value| self.decode(&value))
     }
 
-    async fn put<T: Serialize + DeserializeOwned + Default + PartialEq + Sync>(&mut self, key: u64, value: &T) -> Result<()> {
+    async fn put<T: Serialize + DeserializeOwned + Default + PartialEq + Sync>(
+        &mut self,
+        key: u64,
+        value: &T,
+    ) -> Result<()> {
         if self.get::<T>(key).await.as_ref() == Ok(value) {
             return Ok(());
         }
@@ -160,8 +218,12 @@ impl<'a> QuotaFile<'a> {
 
     pub(super) async fn accounts(&self) -> Result<Vec<(Who, Account)>> {
         let all = btree::range(self.work.tx.source(), &self.inode, 0, usize::MAX).await?;
-        let accounts = all.into_iter().filter_map(|(key, value)| Some((Who::of_key(key)?, value)));
-        accounts.map(|(who, value)| Ok((who, self.decode(&value)?))).collect()
+        let accounts = all
+            .into_iter()
+            .filter_map(|(key, value)| Some((Who::of_key(key)?, value)));
+        accounts
+            .map(|(who, value)| Ok((who, self.decode(&value)?)))
+            .collect()
     }
 
     /// The limits that bind an account.
@@ -186,13 +248,22 @@ impl<'a> QuotaFile<'a> {
             }
             project = parent;
         }
-        Err(FsError::corrupt(self.inode.ino.block(), "the projects of the quotas form a cycle"))
+        Err(FsError::corrupt(
+            self.inode.ino.block(),
+            "the projects of the quotas form a cycle",
+        ))
     }
 
     pub(super) async fn slots(&self) -> Result<Vec<Life>> {
         let mut slots = Vec::new();
-        for (key, value) in btree::range(self.work.tx.source(), &self.inode, SLOTS, usize::MAX).await? {
-            slots.extend(self.decode::<Vec<Incarnation>>(&value)?.into_iter().map(|own| Life(NodeId(key as u32), own)));
+        for (key, value) in
+            btree::range(self.work.tx.source(), &self.inode, SLOTS, usize::MAX).await?
+        {
+            slots.extend(
+                self.decode::<Vec<Incarnation>>(&value)?
+                    .into_iter()
+                    .map(|own| Life(NodeId(key as u32), own)),
+            );
         }
         Ok(slots)
     }
@@ -209,8 +280,15 @@ impl<'a> QuotaFile<'a> {
     }
 
     pub(super) async fn call_for_count(&mut self) -> Result<()> {
-        let last = self.slots().await?.into_iter().filter(|slot| slot.0 == NOBODY).max().map_or(0, |slot| slot.1.0);
-        self.set_slot(Life(NOBODY, Incarnation(last + 1)), true).await
+        let last = self
+            .slots()
+            .await?
+            .into_iter()
+            .filter(|slot| slot.0 == NOBODY)
+            .max()
+            .map_or(0, |slot| slot.1.0);
+        self.set_slot(Life(NOBODY, Incarnation(last + 1)), true)
+            .await
     }
 
     /// Commits the changes, and returns the token.

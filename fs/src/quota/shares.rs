@@ -23,7 +23,8 @@ const ENDLESS: i64 = i64::MAX / 2;
 const SHARES_MAX: usize = 36;
 /// How long a node frees its removed files before it returns its shares.
 const FREEING: Duration = Duration::from_millis(200);
-/// How long a node at a limit waits for the others to free their removed files. Those may belong to other accounts.
+/// How long a node at a limit waits for the others to free their removed files. Those may belong to
+/// other accounts.
 const FREEING_ELSEWHERE: Duration = Duration::from_secs(3);
 /// How often a node recalls the shares of others that keep taking new ones.
 const RECALLS_MAX: u32 = 8;
@@ -34,8 +35,8 @@ const PORTION: usize = 64;
 
 impl Limit {
     fn as_amount(self) -> Amount {
-        let [blocks, files] =
-            [self.blocks, self.files].map(|limit| limit.map_or(ENDLESS, |limit| limit.min(ENDLESS as u64 - 1) as i64));
+        let [blocks, files] = [self.blocks, self.files]
+            .map(|limit| limit.map_or(ENDLESS, |limit| limit.min(ENDLESS as u64 - 1) as i64));
         Amount { blocks, files }
     }
 }
@@ -45,30 +46,49 @@ impl Account {
     fn settle(&mut self, life: Life, unsettled: Unsettled) -> Option<Amount> {
         self.used = self.used + unsettled.all;
         add_recent(&mut self.recent, unsettled.recent);
-        self.shares.extract_if(.., |(holder, _)| *holder == life).next().map(|(_, share)| share - unsettled.all)
+        self.shares
+            .extract_if(.., |(holder, _)| *holder == life)
+            .next()
+            .map(|(_, share)| share - unsettled.all)
     }
 
-    /// Gives a node a share, and returns the node's space. That is less than it needs if the account lacks the rest. It is
-    /// negative above the limit, so that removals make no space before they reach the limit.
+    /// Gives a node a share, and returns the node's space. That is less than it needs if the
+    /// account lacks the rest. It is negative above the limit, so that removals make no space
+    /// before they reach the limit.
     fn grant(&mut self, life: Life, limit: Limit, need: Amount, nodes: i64) -> Amount {
         if self.shares.len() >= SHARES_MAX && limit != Limit::default() {
-            return Amount { blocks: -ENDLESS, files: -ENDLESS };
+            return Amount {
+                blocks: -ENDLESS,
+                files: -ENDLESS,
+            };
         }
         let limit = limit.as_amount();
         let counts = |holder: &Life| holder.0 != life.0 || !planted::is(Bug::DeadShareIsFree);
         let held = self.shares.iter().filter(|(holder, _)| counts(holder));
-        let taken = held.fold(self.used, |sum, (_, share)| sum + share.zip(Amount::ZERO, i64::max));
-        let share = (limit - taken).zip(need, |free, need| (free / (2 * nodes)).min(SHARE_MAX).max(need).min(free));
-        let share = share.zip(limit, |share, limit| if limit == ENDLESS { 0 } else { share });
-        self.shares.extend((limit.blocks != ENDLESS || limit.files != ENDLESS).then_some((life, share)));
-        share.zip(limit, |share, limit| if limit == ENDLESS { ENDLESS } else { share })
+        let taken = held.fold(self.used, |sum, (_, share)| {
+            sum + share.zip(Amount::ZERO, i64::max)
+        });
+        let share = (limit - taken).zip(need, |free, need| {
+            (free / (2 * nodes)).min(SHARE_MAX).max(need).min(free)
+        });
+        let share = share.zip(
+            limit,
+            |share, limit| if limit == ENDLESS { 0 } else { share },
+        );
+        self.shares
+            .extend((limit.blocks != ENDLESS || limit.files != ENDLESS).then_some((life, share)));
+        share.zip(
+            limit,
+            |share, limit| if limit == ENDLESS { ENDLESS } else { share },
+        )
     }
 }
 
 /// The result of one visit to the quota file.
 enum Visit {
     Covered,
-    /// These accounts lack space. The flag says whether they would have it without the shares of other nodes.
+    /// These accounts lack space. The flag says whether they would have it without the shares of
+    /// other nodes.
     Short(Vec<Who>, bool),
 }
 
@@ -100,14 +120,20 @@ impl FileSystem {
                 Ok(Visit::Covered) => return Ok(()),
                 Ok(Visit::Short(accounts, is_taken)) => (accounts, is_taken),
                 // Only removals can end a lack of space.
-                Err(error) if (error == FsError::NoSpace || error.is_damage()) && demand.only_reduces() => {
+                Err(error)
+                    if (error == FsError::NoSpace || error.is_damage())
+                        && demand.only_reduces() =>
+                {
                     self.shares.state.lock().is_lax = true;
                     return Ok(());
                 }
                 Err(error) => return Err(error),
             };
             // Only a recall shows the removals on other nodes.
-            let is_current = has_freed || accounts.iter().any(|who| self.shares.state.lock().has_refused(*who));
+            let is_current = has_freed
+                || accounts
+                    .iter()
+                    .any(|who| self.shares.state.lock().has_refused(*who));
             if recalls == RECALLS_MAX || is_current && !is_taken {
                 self.shares.state.lock().refuse(accounts);
                 return Err(FsError::OverQuota);
@@ -116,7 +142,8 @@ impl FileSystem {
                 let _ = tokio::time::timeout(FREEING_ELSEWHERE, self.disk().recall_frees()).await;
                 has_freed = true;
             }
-            // A recall of all accounts would cost each other user a durable write, as long as this one keeps trying.
+            // A recall of all accounts would cost each other user a durable write, as long as this
+            // one keeps trying.
             for who in accounts {
                 self.recall_from_others(Some(who)).await;
             }
@@ -127,24 +154,39 @@ impl FileSystem {
     async fn visit_quota_file(&self, demand: &Demand) -> Result<Visit> {
         let _exclusive = self.shares.exclusive.lock().await;
         // Another operation may have got enough meanwhile.
-        if self.shares.state.lock().follow(self.disk().life()).cover(demand)?.is_some() {
+        if self
+            .shares
+            .state
+            .lock()
+            .follow(self.disk().life())
+            .cover(demand)?
+            .is_some()
+        {
             return Ok(Visit::Covered);
         }
         let mut quota_file = QuotaFile::open(self, Mode::Exclusive).await?;
         let (ino, life, mut parents) = (quota_file.ino(), quota_file.life, BTreeMap::new());
         for Transfer(payer, _) in &demand.transfers {
             let chain = quota_file.chain(payer.project).await?.into_iter();
-            parents.extend(chain.map(|(who, account)| (who, account.project.unwrap_or_default().parent)));
+            parents.extend(
+                chain.map(|(who, account)| (who, account.project.unwrap_or_default().parent)),
+            );
         }
         self.shares.state.lock().follow(life).slot = Some(Instant::now());
         quota_file.set_slot(life, true).await?;
         let nodes = quota_file.slots().await?.len() as i64;
         let (mut grants, mut short, mut is_taken) = (Vec::new(), Vec::new(), true);
-        for (who, need) in demand.changes(|project| parents.get(&Who::Project(project)).copied()).unwrap_or_default() {
+        for (who, need) in demand
+            .changes(|project| parents.get(&Who::Project(project)).copied())
+            .unwrap_or_default()
+        {
             let unsettled = {
                 let mut state = self.shares.state.lock();
                 let local = state.accounts.entry(who).or_default();
-                if local.terms.is_some_and(|(free_space, _)| !need.exceeds(free_space)) {
+                if local
+                    .terms
+                    .is_some_and(|(free_space, _)| !need.exceeds(free_space))
+                {
                     continue;
                 }
                 local.terms = None;
@@ -152,9 +194,13 @@ impl FileSystem {
             };
             let mut account = quota_file.account(who).await?;
             account.settle(life, unsettled);
-            // A successor must not wait for the count. Until that ends, the account can exceed its limit by these shares.
-            if matches!(who, Who::Project(id) if self.disk().snapshots().tenancies.is_alone(life.0, id)) {
-                account.shares.retain(|(holder, _)| !self.disk().has_ended(*holder));
+            // A successor must not wait for the count. Until that ends, the account can exceed its
+            // limit by these shares.
+            if matches!(who, Who::Project(id) if self.disk().snapshots().tenancies.is_alone(life.0, id))
+            {
+                account
+                    .shares
+                    .retain(|(holder, _)| !self.disk().has_ended(*holder));
             }
             let limit = quota_file.limit_of(who, &account).await?;
             let free_space = account.grant(life, limit, need, nodes);
@@ -165,7 +211,14 @@ impl FileSystem {
             quota_file.set(who, &account).await?;
             grants.push((who, unsettled, free_space));
         }
-        self.commit_settled(quota_file, grants.iter().map(|(who, unsettled, _)| (*who, *unsettled)).collect()).await?;
+        self.commit_settled(
+            quota_file,
+            grants
+                .iter()
+                .map(|(who, unsettled, _)| (*who, *unsettled))
+                .collect(),
+        )
+        .await?;
         self.flush_quota_file(ino, life).await?;
         let mut state = self.shares.state.lock();
         if state.life != life {
@@ -175,40 +228,69 @@ impl FileSystem {
             if is_taken || !short.contains(&who) {
                 state.refused.remove(&who);
             }
-            state.accounts.entry(who).or_default().terms = Some((free_space, parents.get(&who).copied().unwrap_or(0)));
+            state.accounts.entry(who).or_default().terms =
+                Some((free_space, parents.get(&who).copied().unwrap_or(0)));
         }
-        Ok(if short.is_empty() { Visit::Covered } else { Visit::Short(short, is_taken) })
+        Ok(if short.is_empty() {
+            Visit::Covered
+        } else {
+            Visit::Short(short, is_taken)
+        })
     }
 
-    /// No await lies between the commit and its note in memory, so a cancelled call settles nothing twice.
-    async fn commit_settled(&self, quota_file: QuotaFile<'_>, settled: Vec<(Who, Unsettled)>) -> Result<()> {
+    /// No await lies between the commit and its note in memory, so a cancelled call settles nothing
+    /// twice.
+    async fn commit_settled(
+        &self,
+        quota_file: QuotaFile<'_>,
+        settled: Vec<(Who, Unsettled)>,
+    ) -> Result<()> {
         let life = quota_file.life;
         quota_file.commit().await?;
         let mut state = self.shares.state.lock();
         if state.life == life {
-            settled.into_iter().for_each(|(who, part)| state.settled(who, part));
+            settled
+                .into_iter()
+                .for_each(|(who, part)| state.settled(who, part));
         }
         Ok(())
     }
 
-    /// Writes the changes of some accounts into the quota file. An account without terms loses its share, and this node forgets
-    /// it.
+    /// Writes the changes of some accounts into the quota file. An account without terms loses its
+    /// share, and this node forgets it.
     async fn settle_accounts(&self, accounts: Vec<Who>) -> Result<()> {
         for some in accounts.chunks(PORTION) {
-            let (mut quota_file, mut settled) = (QuotaFile::open(self, Mode::Exclusive).await?, Vec::new());
+            let (mut quota_file, mut settled) =
+                (QuotaFile::open(self, Mode::Exclusive).await?, Vec::new());
             for who in some {
-                let local =
-                    self.shares.state.lock().follow(quota_file.life).accounts.get(who).map(|own| (own.unsettled, own.terms));
-                let Some((unsettled, terms)) = local else { continue };
+                let local = self
+                    .shares
+                    .state
+                    .lock()
+                    .follow(quota_file.life)
+                    .accounts
+                    .get(who)
+                    .map(|own| (own.unsettled, own.terms));
+                let Some((unsettled, terms)) = local else {
+                    continue;
+                };
                 let mut account = quota_file.account(*who).await?;
-                let rest = account.settle(quota_file.life, unsettled).filter(|_| terms.is_some());
-                account.shares.extend(rest.map(|rest| (quota_file.life, rest)));
+                let rest = account
+                    .settle(quota_file.life, unsettled)
+                    .filter(|_| terms.is_some());
+                account
+                    .shares
+                    .extend(rest.map(|rest| (quota_file.life, rest)));
                 quota_file.set(*who, &account).await?;
                 settled.push((*who, unsettled));
             }
             self.commit_settled(quota_file, settled).await?;
         }
-        self.shares.state.lock().accounts.retain(|who, local| local.terms.is_some() || accounts.binary_search(who).is_err());
+        self.shares
+            .state
+            .lock()
+            .accounts
+            .retain(|who, local| local.terms.is_some() || accounts.binary_search(who).is_err());
         Ok(())
     }
 
@@ -231,26 +313,37 @@ impl FileSystem {
             let _ = tokio::time::timeout(FREEING, self.free_removed()).await;
             let _exclusive = self.shares.exclusive.lock().await;
             // A count that has recalled the shares would add the unsettled changes twice.
-            self.settle_accounts(self.drop_terms(only)).await.inspect_err(|_| self.shares.state.lock().is_lax = true)
+            self.settle_accounts(self.drop_terms(only))
+                .await
+                .inspect_err(|_| self.shares.state.lock().is_lax = true)
         })
     }
 
-    /// Settles this node's changes. Closes its slot if it is idle, or if the caller says so. Call this every few seconds.
+    /// Settles this node's changes. Closes its slot if it is idle, or if the caller says so. Call
+    /// this every few seconds.
     pub fn tend_shares(&self, must_close: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let _exclusive = self.shares.exclusive.lock().await;
             if std::mem::take(&mut self.shares.state.lock().is_lax) {
-                self.call_for_count().await.inspect_err(|_| self.shares.state.lock().is_lax = true)?;
+                self.call_for_count()
+                    .await
+                    .inspect_err(|_| self.shares.state.lock().is_lax = true)?;
             }
             let life = self.disk().life();
             let (changed, slot) = {
                 let mut state = self.shares.state.lock();
-                let changed = state.follow(life).accounts.iter().filter(|(_, local)| local.unsettled.all != Amount::ZERO);
+                let changed = state
+                    .follow(life)
+                    .accounts
+                    .iter()
+                    .filter(|(_, local)| local.unsettled.all != Amount::ZERO);
                 (Vec::from_iter(changed.map(|(who, _)| *who)), state.slot)
             };
             match slot {
                 None => return Ok(()),
-                Some(last) if !must_close && last.elapsed() < IDLE => return self.settle_accounts(changed).await,
+                Some(last) if !must_close && last.elapsed() < IDLE => {
+                    return self.settle_accounts(changed).await;
+                }
                 Some(_) => {}
             }
             self.settle_accounts(self.drop_terms(None)).await?;

@@ -14,7 +14,8 @@ use std::sync::{Arc, Weak};
 
 type Fs = FileSystem;
 
-/// Nodes that share a disk in memory. A crash there loses only a node's shares and unsettled changes.
+/// Nodes that share a disk in memory. A crash there loses only a node's shares and unsettled
+/// changes.
 struct Nodes {
     all: Arc<Mutex<Vec<Arc<Fs>>>>,
     recalls: Arc<Mutex<u32>>,
@@ -23,17 +24,29 @@ struct Nodes {
 impl Nodes {
     /// Switches the quotas on.
     async fn new(count: u32, blocks: u32) -> Nodes {
-        let (first, nodes) = (fresh(&[blocks]).await, Nodes { all: Arc::default(), recalls: Arc::default() });
+        let (first, nodes) = (
+            fresh(&[blocks]).await,
+            Nodes {
+                all: Arc::default(),
+                recalls: Arc::default(),
+            },
+        );
         let all = (1..=count).map(|node| nodes.start(&first, Life(NodeId(node), Incarnation(1))));
         *nodes.all.lock() = all.collect();
         let quota_file = first.make_quota_file().await.unwrap();
-        first.memory().change_snapshots(|all| all.quota_file = Some(quota_file.0));
+        first
+            .memory()
+            .change_snapshots(|all| all.quota_file = Some(quota_file.0));
         nodes.count(async {}).await;
         nodes
     }
 
     fn start(&self, like: &Fs, life: Life) -> Arc<Fs> {
-        let (fs, all, recalls) = (like.on(like.memory().of(life)), Arc::downgrade(&self.all), self.recalls.clone());
+        let (fs, all, recalls) = (
+            like.on(like.memory().of(life)),
+            Arc::downgrade(&self.all),
+            self.recalls.clone(),
+        );
         fs.on_recall(Box::new(move |only| {
             *recalls.lock() += 1;
             let all = Weak::upgrade(&all).unwrap().lock().clone();
@@ -64,32 +77,47 @@ impl Nodes {
     async fn count(&self, meanwhile: impl Future<Output = ()>) {
         let (fs, lives) = (self.get(0), self.lives());
         let slots = fs.open_slots().await.unwrap();
-        let number = fs.memory().take_snapshot(Title { origin: Origin::Count(lives[0]), ..Title::default() });
+        let number = fs.memory().take_snapshot(Title {
+            origin: Origin::Count(lives[0]),
+            ..Title::default()
+        });
         let had_ended = |life: Life| lives.iter().all(|own| own.0 != life.0 || own.1 > life.1);
         let (snapshots, progress) = (fs.disk().snapshots(), &mut |_: &str, _, _| {});
-        let ((), counted) =
-            tokio::join!(biased; meanwhile, fs.count(snapshots.all.last().unwrap(), &slots, &had_ended, progress));
+        let ((), counted) = tokio::join!(biased; meanwhile, fs.count(snapshots.all.last().unwrap(), &slots, &had_ended, progress));
         counted.unwrap();
         self.delete(number).await;
     }
 
     async fn delete(&self, number: SnapshotPoint) {
         let fs = self.get(0);
-        fs.memory().change_snapshots(|all| all.delete(&[number].into()));
+        fs.memory()
+            .change_snapshots(|all| all.delete(&[number].into()));
         fs.expire(0, true, &mut |_, _, _| {}).await.unwrap();
     }
 
     async fn calls_for_count(&self) -> bool {
-        self.get(0).open_slots().await.unwrap().iter().any(|slot| !self.lives().contains(slot))
+        self.get(0)
+            .open_slots()
+            .await
+            .unwrap()
+            .iter()
+            .any(|slot| !self.lives().contains(slot))
     }
 
     async fn limit(&self, who: Who, blocks: Option<u64>, files: Option<u64>) {
-        self.get(0).change_limit(who, &|_| Some(Limit { blocks, files })).await.unwrap();
+        self.get(0)
+            .change_limit(who, &|_| Some(Limit { blocks, files }))
+            .await
+            .unwrap();
         self.get(0).recall_shares().await.unwrap();
     }
 
     async fn dir(&self, parent: Ino, name: &str) -> Ino {
-        self.get(0).make(&ROOT, parent, name.as_bytes(), NewNode::Directory, 0o755).await.unwrap().ino
+        self.get(0)
+            .make(&ROOT, parent, name.as_bytes(), NewNode::Directory, 0o755)
+            .await
+            .unwrap()
+            .ino
     }
 
     async fn project(&self, dir: Ino) -> u32 {
@@ -103,12 +131,20 @@ impl Nodes {
         let (fs, mut truth) = (self.get(0), BTreeMap::<Who, Amount>::new());
         let accounts = BTreeMap::from_iter(fs.accounts().await.unwrap());
         let above = |id: &u32| Some(accounts.get(&Who::Project(*id))?.project?.parent);
-        let inodes = fs.memory().image().into_values().filter(|(tag, _)| tag.kind == Kind::Inode);
+        let inodes = fs
+            .memory()
+            .image()
+            .into_values()
+            .filter(|(tag, _)| tag.kind == Kind::Inode);
         for (payer, blocks) in inodes.filter_map(|(_, block)| Payer::of(&block)) {
             let projects = std::iter::successors(Some(payer.project), above).map(Who::Project);
             for who in projects.chain([Who::User(payer.uid), Who::Group(payer.gid)]) {
                 let sum = truth.entry(who).or_default();
-                *sum = *sum + Amount { blocks: blocks as i64, files: 1 };
+                *sum = *sum
+                    + Amount {
+                        blocks: blocks as i64,
+                        files: 1,
+                    };
             }
         }
         truth
@@ -116,17 +152,47 @@ impl Nodes {
 
     async fn require_exact(&self, context: &str) {
         self.get(0).recall_shares().await.unwrap();
-        let accounts = self.get(0).accounts().await.unwrap().into_iter().map(|(who, account)| (who, account.used));
-        assert_eq!(BTreeMap::from_iter(accounts.filter(|(_, used)| *used != Amount::ZERO)), self.truth().await, "{context}");
+        let accounts = self
+            .get(0)
+            .accounts()
+            .await
+            .unwrap()
+            .into_iter()
+            .map(|(who, account)| (who, account.used));
+        assert_eq!(
+            BTreeMap::from_iter(accounts.filter(|(_, used)| *used != Amount::ZERO)),
+            self.truth().await,
+            "{context}"
+        );
     }
 }
 
 async fn file(fs: &Fs, uid: u32, dir: Ino, name: &str) -> Result<Ino> {
-    Ok(fs.make(&Caller { uid, gid: uid, ..ROOT }, dir, name.as_bytes(), NewNode::File, 0o644).await?.ino)
+    Ok(fs
+        .make(
+            &Caller {
+                uid,
+                gid: uid,
+                ..ROOT
+            },
+            dir,
+            name.as_bytes(),
+            NewNode::File,
+            0o644,
+        )
+        .await?
+        .ino)
 }
 
 async fn append(fs: &Fs, ino: Ino, blocks: usize) -> Result<()> {
-    fs.write(ino, At::End, Payload::new(0, &vec![1; blocks * BLOCK_SIZE]), false).await.map(drop)
+    fs.write(
+        ino,
+        At::End,
+        Payload::new(0, &vec![1; blocks * BLOCK_SIZE]),
+        false,
+    )
+    .await
+    .map(drop)
 }
 
 /// Appends until not even one block fits, and lets other tasks run in between.
@@ -148,13 +214,24 @@ async fn random_operations_overshoot_no_limit() {
         let outer = nodes.dir(root, "outer").await;
         let inner = nodes.dir(outer, "inner").await;
         let projects = [nodes.project(outer).await, nodes.project(inner).await].map(Who::Project);
-        let limits = [(projects[0], 300, 60), (projects[1], 120, 200), (Who::User(1), 200, 50), (Who::Group(2), 250, 40)];
+        let limits = [
+            (projects[0], 300, 60),
+            (projects[1], 120, 200),
+            (Who::User(1), 200, 50),
+            (Who::Group(2), 250, 40),
+        ];
         for (who, blocks, files) in limits {
             nodes.limit(who, Some(blocks), Some(files)).await;
         }
-        let mut workload = Workload { open: None, ..Workload::new(seed, vec![root, outer, inner]) };
+        let mut workload = Workload {
+            open: None,
+            ..Workload::new(seed, vec![root, outer, inner])
+        };
         for step in 0..300 {
-            let (node, context) = (workload.random.below(3) as usize, format!("seed {seed}, step {step}"));
+            let (node, context) = (
+                workload.random.below(3) as usize,
+                format!("seed {seed}, step {step}"),
+            );
             match workload.step(&nodes.get(node)).await {
                 Err(FsError::OverQuota) => refusals += 1,
                 done => done.expect(&context),
@@ -170,7 +247,10 @@ async fn random_operations_overshoot_no_limit() {
             let truth = nodes.truth().await;
             for (who, blocks, files) in limits {
                 let used = truth.get(&who).copied().unwrap_or_default();
-                assert!(used.blocks <= blocks as i64 && used.files <= files as i64, "{context}: {who:?} has {used:?}");
+                assert!(
+                    used.blocks <= blocks as i64 && used.files <= files as i64,
+                    "{context}: {who:?} has {used:?}"
+                );
             }
         }
         if nodes.calls_for_count().await {
@@ -188,16 +268,37 @@ async fn nodes_fill_a_quota_to_its_end() {
     nodes.limit(Who::User(Who::EVERY), Some(500), None).await;
     let write = async |node: usize| {
         let fs = nodes.get(node);
-        assert_eq!(fill(&fs, file(&fs, 7, fs.root(), &node.to_string()).await.unwrap()).await, Err(FsError::OverQuota));
+        assert_eq!(
+            fill(
+                &fs,
+                file(&fs, 7, fs.root(), &node.to_string()).await.unwrap()
+            )
+            .await,
+            Err(FsError::OverQuota)
+        );
     };
     tokio::join!(biased; write(0), write(1), write(2));
-    assert_eq!(nodes.truth().await[&Who::User(7)], Amount { blocks: 500, files: 3 });
+    assert_eq!(
+        nodes.truth().await[&Who::User(7)],
+        Amount {
+            blocks: 500,
+            files: 3
+        }
+    );
     // The limit spares root, and a removal on one node makes space on another.
     let (fs, other) = (nodes.get(0), nodes.get(1));
-    append(&fs, file(&fs, 0, fs.root(), "large").await.unwrap(), 600).await.unwrap();
+    append(&fs, file(&fs, 0, fs.root(), "large").await.unwrap(), 600)
+        .await
+        .unwrap();
     fs.unlink(&ROOT, fs.root(), b"0").await.unwrap();
     tokio::time::advance(Duration::from_secs(1)).await;
-    append(&other, file(&other, 7, fs.root(), "again").await.unwrap(), 50).await.unwrap();
+    append(
+        &other,
+        file(&other, 7, fs.root(), "again").await.unwrap(),
+        50,
+    )
+    .await
+    .unwrap();
     nodes.require_exact("filled").await;
 }
 
@@ -222,19 +323,34 @@ async fn an_own_limit_keeps_the_common_one() {
     let nodes = Nodes::new(1, 256).await;
     let fs = nodes.get(0);
     nodes.limit(Who::User(Who::EVERY), Some(50), None).await;
-    fs.change_limit(Who::User(7), &|old| Some(Limit { files: Some(9), ..old })).await.unwrap();
-    assert_eq!(fill(&fs, file(&fs, 7, fs.root(), "file").await.unwrap()).await, Err(FsError::OverQuota));
+    fs.change_limit(Who::User(7), &|old| {
+        Some(Limit {
+            files: Some(9),
+            ..old
+        })
+    })
+    .await
+    .unwrap();
+    assert_eq!(
+        fill(&fs, file(&fs, 7, fs.root(), "file").await.unwrap()).await,
+        Err(FsError::OverQuota)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn refused_nodes_recall_once_a_second() {
     let nodes = Nodes::new(2, 1024).await;
     nodes.limit(Who::User(1), Some(50), None).await;
-    let ino = file(&nodes.get(0), 1, nodes.get(0).root(), "file").await.unwrap();
+    let ino = file(&nodes.get(0), 1, nodes.get(0).root(), "file")
+        .await
+        .unwrap();
     assert_eq!(fill(&nodes.get(0), ino).await, Err(FsError::OverQuota));
     *nodes.recalls.lock() = 0;
     for round in 0..20 {
-        assert_eq!(append(&nodes.get(round % 2), ino, 1).await, Err(FsError::OverQuota));
+        assert_eq!(
+            append(&nodes.get(round % 2), ino, 1).await,
+            Err(FsError::OverQuota)
+        );
     }
     assert!(*nodes.recalls.lock() <= 2);
     nodes.limit(Who::User(1), Some(150), None).await;
@@ -248,13 +364,25 @@ async fn a_full_account_recalls_no_other() {
     let (full, other) = (nodes.get(0), nodes.get(1));
     nodes.limit(Who::User(Who::EVERY), Some(50), None).await;
     let calm = file(&other, 2, other.root(), "calm").await.unwrap();
-    file(&other, 1, other.root(), "takes a share").await.unwrap();
-    assert_eq!(fill(&full, file(&full, 1, full.root(), "full").await.unwrap()).await, Err(FsError::OverQuota));
+    file(&other, 1, other.root(), "takes a share")
+        .await
+        .unwrap();
+    assert_eq!(
+        fill(&full, file(&full, 1, full.root(), "full").await.unwrap()).await,
+        Err(FsError::OverQuota)
+    );
     assert_eq!(nodes.truth().await[&Who::User(1)].blocks, 50);
     other.memory().record();
     append(&other, calm, 2).await.unwrap();
     let quota_file = Ino(other.disk().snapshots().quota_file.unwrap()).object();
-    assert!(other.memory().recorded().iter().flat_map(|op| &op.writes).all(|write| write.object != quota_file));
+    assert!(
+        other
+            .memory()
+            .recorded()
+            .iter()
+            .flat_map(|op| &op.writes)
+            .all(|write| write.object != quota_file)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -263,30 +391,78 @@ async fn moves_and_new_owners_carry_the_charge() {
     let (fs, root) = (nodes.get(0), nodes.get(0).root());
     let outer = nodes.dir(root, "outer").await;
     let inner = nodes.dir(outer, "inner").await;
-    let (small, large) = (file(&fs, 1, root, "small").await.unwrap(), file(&fs, 1, root, "large").await.unwrap());
-    append(&fs, small, 9).await.and(append(&fs, large, 29).await).unwrap();
+    let (small, large) = (
+        file(&fs, 1, root, "small").await.unwrap(),
+        file(&fs, 1, root, "large").await.unwrap(),
+    );
+    append(&fs, small, 9)
+        .await
+        .and(append(&fs, large, 29).await)
+        .unwrap();
     // The outer project comes later, and adopts the inner one.
     let [inner_id, outer_id] = [nodes.project(inner).await, nodes.project(outer).await];
     nodes.count(async {}).await;
     nodes.limit(Who::Project(outer_id), Some(20), None).await;
     nodes.limit(Who::User(2), Some(20), None).await;
     nodes.dir(root, "dir").await;
-    let enter = async |name: &str| fs.rename(&ROOT, root, name.as_bytes(), inner, name.as_bytes(), RenameFlags::Replace).await;
-    assert_eq!(fs.link(small, inner, b"link").await, Err(FsError::CrossesBorder));
-    assert_eq!([enter("dir").await, enter("large").await], [Err(FsError::CrossesBorder), Err(FsError::OverQuota)]);
+    let enter = async |name: &str| {
+        fs.rename(
+            &ROOT,
+            root,
+            name.as_bytes(),
+            inner,
+            name.as_bytes(),
+            RenameFlags::Replace,
+        )
+        .await
+    };
+    assert_eq!(
+        fs.link(small, inner, b"link").await,
+        Err(FsError::CrossesBorder)
+    );
+    assert_eq!(
+        [enter("dir").await, enter("large").await],
+        [Err(FsError::CrossesBorder), Err(FsError::OverQuota)]
+    );
     enter("small").await.unwrap();
-    let give = async |ino| fs.set_attributes(&ROOT, ino, SetAttributes { uid: Some(2), ..SetAttributes::default() }).await;
-    assert_eq!([give(large).await.err(), give(small).await.err()], [Some(FsError::OverQuota), None]);
+    let give = async |ino| {
+        fs.set_attributes(
+            &ROOT,
+            ino,
+            SetAttributes {
+                uid: Some(2),
+                ..SetAttributes::default()
+            },
+        )
+        .await
+    };
+    assert_eq!(
+        [give(large).await.err(), give(small).await.err()],
+        [Some(FsError::OverQuota), None]
+    );
     nodes.require_exact("moved").await;
     let truth = nodes.truth().await;
-    let accounts = [Who::Project(outer_id), Who::Project(inner_id), Who::User(1), Who::User(2)];
+    let accounts = [
+        Who::Project(outer_id),
+        Who::Project(inner_id),
+        Who::User(1),
+        Who::User(2),
+    ];
     assert_eq!(accounts.map(|who| truth[&who].blocks), [12, 11, 30, 10]);
     let stat = fs.stat_fs_at(small).await.unwrap();
     assert_eq!((stat.blocks, stat.available), (20, 8));
-    nodes.limit(Who::Project(outer_id), Some(1 << 30), Some(1 << 30)).await;
+    nodes
+        .limit(Who::Project(outer_id), Some(1 << 30), Some(1 << 30))
+        .await;
     let stat = fs.stat_fs_at(small).await.unwrap();
-    assert!(stat.blocks - stat.free == 12 && stat.files - stat.files_free == 3 && stat.available < 1024, "{stat:?}");
-    fs.dissolve_project(outer_id).await.and(fs.mark_projects(&mut |_, _, _| {}).await).unwrap();
+    assert!(
+        stat.blocks - stat.free == 12 && stat.files - stat.files_free == 3 && stat.available < 1024,
+        "{stat:?}"
+    );
+    fs.dissolve_project(outer_id)
+        .await
+        .and(fs.mark_projects(&mut |_, _, _| {}).await)
+        .unwrap();
     enter("large").await.unwrap();
     nodes.count(async {}).await;
     assert!(!nodes.truth().await.contains_key(&Who::Project(outer_id)));
@@ -300,7 +476,9 @@ async fn a_lowered_limit_allows_only_removals() {
     let ino = file(&fs, 1, fs.root(), "file").await.unwrap();
     append(&fs, ino, 300).await.unwrap();
     nodes.limit(Who::User(1), Some(100), None).await;
-    fs.write(ino, At::Offset(0), Payload::new(0, b"in place"), false).await.unwrap();
+    fs.write(ino, At::Offset(0), Payload::new(0, b"in place"), false)
+        .await
+        .unwrap();
     fs.truncate(ino, 200 * BLOCK_SIZE as u64).await.unwrap();
     assert_eq!(append(&fs, ino, 1).await, Err(FsError::OverQuota));
     fs.truncate(ino, 50 * BLOCK_SIZE as u64).await.unwrap();
@@ -317,11 +495,24 @@ async fn crash_and_count() {
     nodes.crash(1);
     assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
     assert!(nodes.truth().await[&Who::User(1)].blocks <= 100 && nodes.calls_for_count().await);
-    let mut workload = Workload { open: None, ..Workload::new(1, vec![root]) };
+    let mut workload = Workload {
+        open: None,
+        ..Workload::new(1, vec![root])
+    };
     let write = async {
         for step in 0..40 {
             let fs = nodes.get(step % 3);
-            workload.step(&fs).await.or_else(|error| if error == FsError::OverQuota { Ok(()) } else { Err(error) }).unwrap();
+            workload
+                .step(&fs)
+                .await
+                .or_else(|error| {
+                    if error == FsError::OverQuota {
+                        Ok(())
+                    } else {
+                        Err(error)
+                    }
+                })
+                .unwrap();
             fs.tend_shares(false).await.unwrap();
             tokio::task::yield_now().await;
         }
@@ -342,7 +533,14 @@ async fn crash_and_count() {
 
 #[test]
 fn a_count_is_exact_while_programs_write() {
-    planted::require_found(&[Bug::DeadShareIsFree, Bug::CountDropsRecent, Bug::ClosesLaterSlots], crash_and_count);
+    planted::require_found(
+        &[
+            Bug::DeadShareIsFree,
+            Bug::CountDropsRecent,
+            Bug::ClosesLaterSlots,
+        ],
+        crash_and_count,
+    );
 }
 
 /// The count closes the slot of the first incarnation, when the third has one too.
@@ -350,13 +548,17 @@ fn a_count_is_exact_while_programs_write() {
 async fn a_count_spares_a_later_dead_slot() {
     let nodes = Nodes::new(2, 256).await;
     let live_and_die = async |name| {
-        file(&nodes.get(1), 1, nodes.get(1).root(), name).await.unwrap();
+        file(&nodes.get(1), 1, nodes.get(1).root(), name)
+            .await
+            .unwrap();
         nodes.crash(1);
     };
     live_and_die("first").await;
     let meanwhile = async {
         live_and_die("second").await;
-        file(&nodes.get(1), 1, nodes.get(1).root(), "third").await.unwrap();
+        file(&nodes.get(1), 1, nodes.get(1).root(), "third")
+            .await
+            .unwrap();
     };
     nodes.count(meanwhile).await;
     assert!(nodes.calls_for_count().await);
@@ -366,19 +568,31 @@ async fn a_count_spares_a_later_dead_slot() {
 async fn an_overtaken_count_changes_nothing() {
     let nodes = Nodes::new(1, 256).await;
     let fs = nodes.get(0);
-    fs.memory().take_snapshot(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
+    fs.memory().take_snapshot(Title {
+        origin: Origin::Count(nodes.lives()[0]),
+        ..Title::default()
+    });
     let slow = fs.disk().snapshots().all[0].clone();
-    nodes.count(async { _ = file(&fs, 0, fs.root(), "file").await.unwrap() }).await;
-    assert_eq!(fs.count(&slow, &[], &|_| false, &mut |_, _, _| {}).await, Err(FsError::Again));
+    nodes
+        .count(async { _ = file(&fs, 0, fs.root(), "file").await.unwrap() })
+        .await;
+    assert_eq!(
+        fs.count(&slow, &[], &|_| false, &mut |_, _, _| {}).await,
+        Err(FsError::Again)
+    );
     nodes.require_exact("overtaken").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn many_nodes_share_one_account() {
     let nodes = Nodes::new(150, 1024).await;
-    nodes.limit(Who::Project(0), Some(1 << 40), Some(1 << 40)).await;
+    nodes
+        .limit(Who::Project(0), Some(1 << 40), Some(1 << 40))
+        .await;
     for node in 0..150 {
-        file(&nodes.get(node), 0, nodes.get(0).root(), &node.to_string()).await.unwrap();
+        file(&nodes.get(node), 0, nodes.get(0).root(), &node.to_string())
+            .await
+            .unwrap();
     }
     nodes.require_exact("many").await;
 }
@@ -392,13 +606,24 @@ async fn a_full_disk_allows_removals() {
     assert_eq!(fill(&fs, filler).await, Err(FsError::NoSpace));
     fs.tend_shares(true).await.unwrap();
     for id in 2.. {
-        if fs.change_limit(Who::User(id), &|_| Some(Limit::default())).await == Err(FsError::NoSpace) {
+        if fs
+            .change_limit(Who::User(id), &|_| Some(Limit::default()))
+            .await
+            == Err(FsError::NoSpace)
+        {
             break;
         }
     }
     // Each digit more leaves less space for a slot.
     for blocks in (0..9).map(|digits| Some(1 << (7 * digits))) {
-        let _ = fs.change_limit(Who::User(2), &|_| Some(Limit { blocks, files: blocks })).await;
+        let _ = fs
+            .change_limit(Who::User(2), &|_| {
+                Some(Limit {
+                    blocks,
+                    files: blocks,
+                })
+            })
+            .await;
     }
     assert_eq!(fs.call_for_count().await, Err(FsError::NoSpace));
     fs.unlink(&ROOT, fs.root(), b"filler").await.unwrap();
@@ -417,12 +642,19 @@ async fn repairs_mend_the_quota_file_and_recount() {
             file(&fs, uid, root, &uid.to_string()).await.unwrap();
         }
         fs.tend_shares(true).await.unwrap();
-        let owners = [fs.disk().snapshots().quota_file.unwrap(), fs.lookup(root, b"7").await.unwrap().ino.0];
+        let owners = [
+            fs.disk().snapshots().quota_file.unwrap(),
+            fs.lookup(root, b"7").await.unwrap().ino.0,
+        ];
         let image = fs.memory().image().into_iter();
         image
             .filter(|(_, (tag, _))| tag.kind == victim && owners.contains(&tag.owner))
             .for_each(|(at, _)| fs.memory().damage(at));
-        assert!(file(&fs, 1, root, "new").await.is_err_and(|error| error.is_damage()));
+        assert!(
+            file(&fs, 1, root, "new")
+                .await
+                .is_err_and(|error| error.is_damage())
+        );
         assert_eq!(fs.repair_all().await.unwrap().issues, [], "{victim:?}");
         file(&fs, 1, root, "new").await.unwrap();
         assert!(nodes.calls_for_count().await);
@@ -456,28 +688,50 @@ async fn a_marking_takes_no_space() {
     let before = fs.disk().usage().await.unwrap().free;
     let id = nodes.project(dir).await;
     assert_eq!(nodes.truth().await[&Who::Project(id)].files, 51);
-    fs.dissolve_project(id).await.and(fs.mark_projects(&mut |_, _, _| {}).await).unwrap();
+    fs.dissolve_project(id)
+        .await
+        .and(fs.mark_projects(&mut |_, _, _| {}).await)
+        .unwrap();
     assert_eq!(fs.disk().usage().await.unwrap().free, before);
     assert_eq!(fs.report().await.issues, []);
 }
 
-/// The count adds the changes after its snapshot point, so it must not find them in its snapshot too.
+/// The count adds the changes after its snapshot point, so it must not find them in its snapshot
+/// too.
 #[tokio::test]
 async fn a_count_sees_the_old_projects() {
     let nodes = Nodes::new(1, 1024).await;
     let (fs, dir) = (nodes.get(0), nodes.dir(nodes.get(0).root(), "dir").await);
     file(&fs, 1, dir, "file").await.unwrap();
-    fs.memory().take_snapshot(Title { origin: Origin::Count(nodes.lives()[0]), ..Title::default() });
+    fs.memory().take_snapshot(Title {
+        origin: Origin::Count(nodes.lives()[0]),
+        ..Title::default()
+    });
     nodes.project(dir).await;
-    fs.count(&fs.disk().snapshots().all[0], &[], &|_| false, &mut |_, _, _| {}).await.unwrap();
+    fs.count(
+        &fs.disk().snapshots().all[0],
+        &[],
+        &|_| false,
+        &mut |_, _, _| {},
+    )
+    .await
+    .unwrap();
     nodes.require_exact("marked during the count").await;
 }
 
 /// Grants the tenancy as the cluster would if all other nodes were down.
 fn grant(fs: &Fs, project: u32, access: Access) {
     let (node, user) = (fs.disk().life().0, String::from("pod"));
-    let tenancy = Tenancy { node, dir: 0, user, access, standing: Standing::Held, term: Term::default() };
-    fs.memory().change_snapshots(|all| all.tenancies.grant(project, tenancy));
+    let tenancy = Tenancy {
+        node,
+        dir: 0,
+        user,
+        access,
+        standing: Standing::Held,
+        term: Term::default(),
+    };
+    fs.memory()
+        .change_snapshots(|all| all.tenancies.grant(project, tenancy));
 }
 
 struct Program(Ino);
@@ -504,22 +758,39 @@ async fn a_lost_tenancy_refuses_each_change() {
         let (fs, root) = (nodes.get(0), nodes.get(0).root());
         let dir = nodes.dir(root, "volume").await;
         let project = nodes.project(dir).await;
-        let (inside, outside) = (file(&fs, 0, dir, "f").await.unwrap(), file(&fs, 0, root, "f").await.unwrap());
+        let (inside, outside) = (
+            file(&fs, 0, dir, "f").await.unwrap(),
+            file(&fs, 0, root, "f").await.unwrap(),
+        );
         append(&fs, inside, 3).await.unwrap();
         has_snapshot.then(|| fs.memory().take_snapshot(Title::default()));
-        [0, 1].into_iter().for_each(|node| grant(&nodes.get(node), project, Access::Exclusive));
+        [0, 1]
+            .into_iter()
+            .for_each(|node| grant(&nodes.get(node), project, Access::Exclusive));
         let program = |node: usize, ino| {
             let fs = nodes.get(node).for_call(None);
             fs.act_for(Program(ino), None).map(|()| fs).unwrap()
         };
-        let empty = SetAttributes { size: Some(0), ..SetAttributes::default() };
+        let empty = SetAttributes {
+            size: Some(0),
+            ..SetAttributes::default()
+        };
         let results = [
             append(&program(0, inside), inside, 1).await,
-            program(0, inside).write(inside, At::Offset(0), Payload::new(0, b"x"), false).await.map(drop),
-            program(0, inside).set_attributes(&ROOT, inside, empty).await.map(drop),
+            program(0, inside)
+                .write(inside, At::Offset(0), Payload::new(0, b"x"), false)
+                .await
+                .map(drop),
+            program(0, inside)
+                .set_attributes(&ROOT, inside, empty)
+                .await
+                .map(drop),
             file(&program(0, dir), 0, dir, "new").await.map(drop),
             program(0, dir).unlink(&ROOT, dir, b"f").await,
-            program(0, root).rename(&ROOT, root, b"f", dir, b"g", RenameFlags::default()).await.map(drop),
+            program(0, root)
+                .rename(&ROOT, root, b"f", dir, b"g", RenameFlags::default())
+                .await
+                .map(drop),
             append(&fs.for_restore(), inside, 1).await,
         ];
         assert_eq!(results, [const { Err(FsError::Refused) }; 7]);
@@ -534,7 +805,9 @@ async fn a_new_project_looks_up_no_other() {
     let nodes = Nodes::new(1, 2048).await;
     let fs = nodes.get(0);
     for number in 0..150 {
-        nodes.project(nodes.dir(fs.root(), &number.to_string()).await).await;
+        nodes
+            .project(nodes.dir(fs.root(), &number.to_string()).await)
+            .await;
     }
     let (dir, before) = (nodes.dir(fs.root(), "last").await, fs.memory().reads());
     assert_eq!(nodes.project(dir).await, 151);
@@ -553,7 +826,10 @@ async fn projects_nest_at_most_31_deep() {
         nodes.project(dir).await;
     }
     for dir in [above, nodes.dir(dir, "below").await] {
-        assert!(matches!(fs.add_project(dir).await, Err(FsError::Invalid(_))));
+        assert!(matches!(
+            fs.add_project(dir).await,
+            Err(FsError::Invalid(_))
+        ));
     }
 }
 
@@ -571,7 +847,10 @@ async fn no_quota_splits_a_tenancy() {
     }
     assert_eq!(fs.project_for_tenant(inner).await, Ok(project));
     grant(&fs, project, Access::Shared);
-    assert!(fs.add_project(plain).await.is_err_and(is_invalid) && fs.dissolve_project(project).await.is_err_and(is_invalid));
+    assert!(
+        fs.add_project(plain).await.is_err_and(is_invalid)
+            && fs.dissolve_project(project).await.is_err_and(is_invalid)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -586,7 +865,10 @@ async fn only_exclusive_tenants_get_dead_shares() {
         [0, 1].into_iter().for_each(|node| nodes.crash(node));
         grant(&nodes.get(1), project, access);
         assert_eq!(fill(&nodes.get(1), ino).await, Err(FsError::OverQuota));
-        assert_eq!(nodes.truth().await[&Who::Project(project)].blocks == 200, reaches_limit);
+        assert_eq!(
+            nodes.truth().await[&Who::Project(project)].blocks == 200,
+            reaches_limit
+        );
         nodes.count(async {}).await;
         nodes.require_exact("counted").await;
     }
@@ -599,9 +881,17 @@ async fn accounts_go_with_their_last_snapshot() {
     let add = async |name| nodes.project(nodes.dir(root, name).await).await;
     let left = async || {
         fs.recall_shares().await.unwrap();
-        fs.forget_projects(&fs.dead_projects().await.unwrap()).await.unwrap();
+        fs.forget_projects(&fs.dead_projects().await.unwrap())
+            .await
+            .unwrap();
         let all = fs.accounts().await.unwrap().into_iter();
-        Vec::from_iter(all.filter_map(|(who, _)| if let Who::Project(id @ 1..) = who { Some(id) } else { None }))
+        Vec::from_iter(all.filter_map(|(who, _)| {
+            if let Who::Project(id @ 1..) = who {
+                Some(id)
+            } else {
+                None
+            }
+        }))
     };
     let (live, seen) = (add("live").await, add("seen").await);
     let snapshot_point = fs.memory().take_snapshot(Title::default());

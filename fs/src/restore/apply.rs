@@ -1,6 +1,8 @@
-//! Carries out a plan: it gives each name its inode from the top down, removes the other names, and then dates the directories.
+//! Carries out a plan: it gives each name its inode from the top down, removes the other names, and
+//! then dates the directories.
 //!
-//! A file that has no name gets its contents and attributes before its name. So no program sees it half restored.
+//! A file that has no name gets its contents and attributes before its name. So no program sees it
+//! half restored.
 
 use super::contents::{BS, Old, Steps};
 use super::plan::{Above, Extra, Id, Item, Plan, Way, may_have_changed};
@@ -21,13 +23,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The restore frees the copies of returned blocks when it has this many. It needs space for both until then.
+/// The restore frees the copies of returned blocks when it has this many. It needs space for both
+/// until then.
 pub(super) const RETURN_BLOCKS: u64 = if cfg!(test) { 8 } else { 1024 };
 /// The most blocks, and the most runs, that a file gets back in one operation.
 const POINTED_MAX: (u64, usize) = (4096, 64);
 /// The number of failures that a result names.
 const FAILURES_MAX: usize = 100;
-const ROOT: Caller = Caller { uid: 0, gid: 0, pid: 0, umask: 0 };
+const ROOT: Caller = Caller {
+    uid: 0,
+    gid: 0,
+    pid: 0,
+    umask: 0,
+};
 
 /// The result of a restore.
 #[derive(Debug, Default)]
@@ -36,7 +44,8 @@ pub struct Restored {
     pub failed: u64,
     /// The first of these, with the reasons.
     pub failures: Vec<(Path, FsError)>,
-    /// The inodes in use whose owners, special bits or flags have changed. All kernels must learn that.
+    /// The inodes in use whose owners, special bits or flags have changed. All kernels must learn
+    /// that.
     pub reowned: Vec<Ino>,
 }
 
@@ -75,7 +84,13 @@ impl Restorer<'_> {
         let all = std::mem::take(&mut self.returned).0;
         if !all.is_empty() {
             // One flush serves all files.
-            let _ = self.fs.disk().flush_quietly(&Vec::from_iter(all.keys().map(|ino| FlushTarget::Object(ino.object())))).await;
+            let _ = self
+                .fs
+                .disk()
+                .flush_quietly(&Vec::from_iter(
+                    all.keys().map(|ino| FlushTarget::Object(ino.object())),
+                ))
+                .await;
         }
         for (ino, records) in all {
             present(self.fs.drop_copies(ino, &records).await)?;
@@ -84,21 +99,46 @@ impl Restorer<'_> {
     }
 
     async fn copy(&self, ino: Ino, model: &Model, blocks: Range<u64>) -> Result<()> {
-        let (step, end) = (u64::from(sld::RUN_MAX) * BS, model.inode.size.min(blocks.end * BS));
+        let (step, end) = (
+            u64::from(sld::RUN_MAX) * BS,
+            model.inode.size.min(blocks.end * BS),
+        );
         for at in (blocks.start * BS..end).step_by(step as usize) {
-            let data = self.then.read_unnoticed(model.inode.ino, at, step.min(end - at) as u32).await?;
-            self.fs.write(ino, At::Offset(at), data.into_payload(), false).await?;
+            let data = self
+                .then
+                .read_unnoticed(model.inode.ino, at, step.min(end - at) as u32)
+                .await?;
+            self.fs
+                .write(ino, At::Offset(at), data.into_payload(), false)
+                .await?;
         }
         Ok(())
     }
 
     async fn take_steps(&mut self, ino: Ino, model: &Model, steps: Steps) -> Result<()> {
-        let Steps { punched, pointed, returned, mut copied, .. } = steps;
+        let Steps {
+            punched,
+            pointed,
+            returned,
+            mut copied,
+            ..
+        } = steps;
         for blocks in punched {
-            self.fs.allocate(ino, Allocate::Punch, blocks.start * BS, (blocks.end - blocks.start) * BS, true).await?;
+            self.fs
+                .allocate(
+                    ino,
+                    Allocate::Punch,
+                    blocks.start * BS,
+                    (blocks.end - blocks.start) * BS,
+                    true,
+                )
+                .await?;
         }
-        let parts =
-            |run: Run| (run.at..run.end()).step_by(POINTED_MAX.0 as usize).filter_map(move |at| run.clip(at, at + POINTED_MAX.0));
+        let parts = |run: Run| {
+            (run.at..run.end())
+                .step_by(POINTED_MAX.0 as usize)
+                .filter_map(move |at| run.clip(at, at + POINTED_MAX.0))
+        };
         let mut pointed = &Vec::from_iter(pointed.into_iter().flat_map(parts))[..];
         while !pointed.is_empty() {
             let mut blocks = 0;
@@ -106,13 +146,28 @@ impl Restorer<'_> {
                 blocks += u64::from(run.len);
                 blocks <= POINTED_MAX.0
             };
-            let (some, rest) = pointed.split_at(pointed.iter().take(POINTED_MAX.1).take_while(fits).count());
-            copied.extend(self.fs.point_back(ino, some, &self.plan.snapshot).await?.iter().map(|run| run.at..run.end()));
+            let (some, rest) =
+                pointed.split_at(pointed.iter().take(POINTED_MAX.1).take_while(fits).count());
+            copied.extend(
+                self.fs
+                    .point_back(ino, some, &self.plan.snapshot)
+                    .await?
+                    .iter()
+                    .map(|run| run.at..run.end()),
+            );
             pointed = rest;
         }
         for record in returned {
-            let contents = self.then.disk().read_many(ino.object(), &Vec::from_iter(record.blocks.blocks())).await?;
-            if !self.fs.return_contents(ino, &record, &contents.concat().into()).await? {
+            let contents = self
+                .then
+                .disk()
+                .read_many(ino.object(), &Vec::from_iter(record.blocks.blocks()))
+                .await?;
+            if !self
+                .fs
+                .return_contents(ino, &record, &contents.concat().into())
+                .await?
+            {
                 copied.push(record.offset..Run::of(&record).end());
                 continue;
             }
@@ -135,8 +190,12 @@ impl Restorer<'_> {
             .again(async || {
                 let _tokens = self.fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
                 let now = load_even_removed(source, ino).await?;
-                let steps = old.steps_for(source, &now, self.plan.means.points_back).await?;
-                let is_same = steps.is_empty() && now.size == model.inode.size && model.matches(source, &now).await?;
+                let steps = old
+                    .steps_for(source, &now, self.plan.means.points_back)
+                    .await?;
+                let is_same = steps.is_empty()
+                    && now.size == model.inode.size
+                    && model.matches(source, &now).await?;
                 Ok((!is_same).then_some(steps))
             })
             .await
@@ -163,29 +222,52 @@ impl Restorer<'_> {
         if is_lifted && is_reowned.is_err() {
             self.fs.set_flags(ino, Flags::of(&now)).await?;
         }
-        self.result.reowned.extend((is_reowned? && !now.is_orphan()).then_some(ino));
+        self.result
+            .reowned
+            .extend((is_reowned? && !now.is_orphan()).then_some(ino));
         Ok(())
     }
 
-    /// Moves the inode that has an item's name out of the way, if it is a directory or `moves_files` is set. Returns its new name.
-    async fn make_way(&mut self, dir: Ino, item: &Item, moves_files: bool) -> Result<Option<Bytes>> {
-        let Some(now) = item.now.filter(|now| now.is_directory() || moves_files) else { return Ok(None) };
+    /// Moves the inode that has an item's name out of the way, if it is a directory or
+    /// `moves_files` is set. Returns its new name.
+    async fn make_way(
+        &mut self,
+        dir: Ino,
+        item: &Item,
+        moves_files: bool,
+    ) -> Result<Option<Bytes>> {
+        let Some(now) = item.now.filter(|now| now.is_directory() || moves_files) else {
+            return Ok(None);
+        };
         if self.fs.leads_to(dir, &item.name).await? != Some(now.key()) {
             return Ok(None);
         }
-        let aside = Bytes::from(format!(".pulsar-restore.{}.{}", now.ino.0, self.plan.snapshot.number.0));
-        self.fs.rename(&ROOT, dir, &item.name, dir, &aside, RenameFlags::NoReplace).await?;
+        let aside = Bytes::from(format!(
+            ".pulsar-restore.{}.{}",
+            now.ino.0, self.plan.snapshot.number.0
+        ));
+        self.fs
+            .rename(&ROOT, dir, &item.name, dir, &aside, RenameFlags::NoReplace)
+            .await?;
         self.places.insert(now.ino, (dir, aside.clone()));
         Ok(Some(aside))
     }
 
     /// Gives an item its name through `place`. What had the name gets it back after a failure.
-    async fn instead<T>(&mut self, dir: Ino, item: &Item, moves_files: bool, place: BoxFuture<'_, Result<T>>) -> Result<T> {
+    async fn instead<T>(
+        &mut self,
+        dir: Ino,
+        item: &Item,
+        moves_files: bool,
+        place: BoxFuture<'_, Result<T>>,
+    ) -> Result<T> {
         let aside = self.make_way(dir, item, moves_files).await?;
         let placed = place.await;
         match aside.zip(item.now) {
             Some((aside, now)) if placed.is_err() => {
-                self.fs.rename(&ROOT, dir, &aside, dir, &item.name, RenameFlags::NoReplace).await?;
+                self.fs
+                    .rename(&ROOT, dir, &aside, dir, &item.name, RenameFlags::NoReplace)
+                    .await?;
                 self.places.insert(now.ino, (dir, item.name.clone()));
             }
             Some((aside, now)) if !now.is_directory() => self.fs.unlink(&ROOT, dir, &aside).await?,
@@ -195,16 +277,33 @@ impl Restorer<'_> {
     }
 
     async fn give_name(&mut self, dir: Ino, item: &Item, inode: (Ino, u64)) -> Result<()> {
-        let (fs, replaced) = (self.fs.clone(), item.now.filter(|now| !now.is_directory()).map(Id::key));
-        self.instead(dir, item, false, Box::pin(fs.give_name(dir, &item.name, inode, replaced))).await
+        let (fs, replaced) = (
+            self.fs.clone(),
+            item.now.filter(|now| !now.is_directory()).map(Id::key),
+        );
+        self.instead(
+            dir,
+            item,
+            false,
+            Box::pin(fs.give_name(dir, &item.name, inode, replaced)),
+        )
+        .await
     }
 
     /// Makes a new inode for an item.
     async fn make(&mut self, dir: Ino, item: &Item) -> Result<(Ino, u64)> {
-        let (fs, model) = (self.fs.clone(), Model::read(&self.then, item.old.ino).await?);
+        let (fs, model) = (
+            self.fs.clone(),
+            Model::read(&self.then, item.old.ino).await?,
+        );
         let made = if item.old.kind == FileKind::File {
-            let steps =
-                Old::read(Source::disk(self.then.disk()), &model.inode, self.plan.snapshot.number).await?.steps_for_copy();
+            let steps = Old::read(
+                Source::disk(self.then.disk()),
+                &model.inode,
+                self.plan.snapshot.number,
+            )
+            .await?
+            .steps_for_copy();
             let made = fs.make_nameless(&ROOT, dir, 0o600).await?;
             let named = async {
                 fs.truncate(made.ino, model.inode.size).await?;
@@ -214,17 +313,32 @@ impl Restorer<'_> {
             };
             named.await.and(fs.close(made.ino).await).map(|()| made)?
         } else {
-            let target = if item.old.kind == FileKind::Symlink { self.then.read_link(item.old.ino).await? } else { Bytes::new() };
+            let target = if item.old.kind == FileKind::Symlink {
+                self.then.read_link(item.old.ino).await?
+            } else {
+                Bytes::new()
+            };
             let node = match item.old.kind {
                 FileKind::Directory => NewNode::Directory,
                 FileKind::Symlink => NewNode::Symlink(&target),
-                kind => NewNode::Special { kind, rdev: model.inode.rdev },
+                kind => NewNode::Special {
+                    kind,
+                    rdev: model.inode.rdev,
+                },
             };
-            let made = self.instead(dir, item, true, fs.make(&ROOT, dir, &item.name, node, 0o700)).await?;
+            let made = self
+                .instead(
+                    dir,
+                    item,
+                    true,
+                    fs.make(&ROOT, dir, &item.name, node, 0o700),
+                )
+                .await?;
             fs.take_attributes(made.ino, &model).await.map(|_| made)?
         };
         if !item.old.is_directory() && model.inode.links > 1 {
-            self.linked.insert(item.old.ino, (made.ino, made.generation));
+            self.linked
+                .insert(item.old.ino, (made.ino, made.generation));
         }
         Ok((made.ino, made.generation))
     }
@@ -238,17 +352,30 @@ impl Restorer<'_> {
             let _tokens = fs.tokens(&[(ino.object(), Mode::Shared)]).await?;
             present(load_even_removed(Source::disk(fs.disk()), ino).await)
         };
-        let now = if item.way == Way::Copy { None } else { fs.again(read).await? };
+        let now = if item.way == Way::Copy {
+            None
+        } else {
+            fs.again(read).await?
+        };
         // An earlier item may have taken the inode's last name.
-        let is_usable = |now: &crate::Inode| self.plan.means.points_back || now.age.until.is_none() && !now.is_orphan();
-        let Some(now) = now.filter(|now| now.generation == item.old.generation && is_usable(now)) else {
+        let is_usable = |now: &crate::Inode| {
+            self.plan.means.points_back || now.age.until.is_none() && !now.is_orphan()
+        };
+        let Some(now) = now.filter(|now| now.generation == item.old.generation && is_usable(now))
+        else {
             return self.make(dir, item).await.map(drop);
         };
         if may_have_changed(&now, &self.plan.snapshot) {
             let (then, model) = (self.then.clone(), Model::read(&self.then, ino).await?);
-            let old = Old::read(Source::disk(then.disk()), &model.inode, self.plan.snapshot.number).await?;
+            let old = Old::read(
+                Source::disk(then.disk()),
+                &model.inode,
+                self.plan.snapshot.number,
+            )
+            .await?;
             if self.difference(&old, &model).await?.is_some() {
-                // Nobody frees the blocks of an open file. So the steps must come from after the open.
+                // Nobody frees the blocks of an open file. So the steps must come from after the
+                // open.
                 fs.open_even_removed(ino, item.old.generation).await?;
                 let named = async {
                     let steps = self.difference(&old, &model).await?.unwrap_or_default();
@@ -272,7 +399,13 @@ impl Restorer<'_> {
                 if fs.leads_to(from, &name).await? != Some(item.old.key()) {
                     return Err(FsError::NotFound);
                 }
-                self.instead(dir, item, true, fs.rename(&ROOT, from, &name, dir, &item.name, RenameFlags::NoReplace)).await?;
+                self.instead(
+                    dir,
+                    item,
+                    true,
+                    fs.rename(&ROOT, from, &name, dir, &item.name, RenameFlags::NoReplace),
+                )
+                .await?;
                 self.places.remove(&ino);
             }
             _ => return Ok(item.now.unwrap_or(item.old).ino),
@@ -283,33 +416,49 @@ impl Restorer<'_> {
     }
 
     async fn date_directory(&mut self, ino: Ino, item: &Item) -> Result<()> {
-        let is_reowned = self.fs.take_attributes(ino, &Model::read(&self.then, item.old.ino).await?).await?;
+        let is_reowned = self
+            .fs
+            .take_attributes(ino, &Model::read(&self.then, item.old.ino).await?)
+            .await?;
         self.result.reowned.extend(is_reowned.then_some(ino));
         Ok(())
     }
 
     async fn restore_item(&mut self, at: usize) -> Result<()> {
         let item = &self.plan.items[at];
-        let dir = if at == 0 { Some(Ino::default()) } else { self.dirs.get(&item.above).copied() };
+        let dir = if at == 0 {
+            Some(Ino::default())
+        } else {
+            self.dirs.get(&item.above).copied()
+        };
         let done = match (dir, &item.way) {
             // The failure of its directory stands for it.
             (None, _) => Ok(()),
             (_, Way::Fail(error)) => Err(FsError::clone(error)),
             (Some(dir), _) if item.old.is_directory() => {
-                Box::pin(self.restore_directory(dir, item)).await.map(|ino| _ = self.dirs.insert(at, ino))
+                Box::pin(self.restore_directory(dir, item))
+                    .await
+                    .map(|ino| _ = self.dirs.insert(at, ino))
             }
             (Some(dir), _) => Box::pin(self.restore_file(dir, item)).await,
         };
         if dir.is_none() || done.is_err() {
-            self.spared.extend(item.now.iter().chain([&item.old]).map(|id| id.ino));
+            self.spared
+                .extend(item.now.iter().chain([&item.old]).map(|id| id.ino));
         }
         done.or_else(|error| self.note(Above::Item(at), error))
     }
 
     async fn remove(&self, Extra { dir, name, id, .. }: &Extra) -> Result<()> {
-        let (dir, name) = self.places.get(&id.ino).filter(|_| id.is_directory()).map_or((dir, name), |(dir, name)| (dir, name));
+        let (dir, name) = self
+            .places
+            .get(&id.ino)
+            .filter(|_| id.is_directory())
+            .map_or((dir, name), |(dir, name)| (dir, name));
         match self.fs.leads_to(*dir, name).await {
-            Ok(Some(found)) if found == id.key() && id.is_directory() => self.fs.rmdir(&ROOT, *dir, name).await,
+            Ok(Some(found)) if found == id.key() && id.is_directory() => {
+                self.fs.rmdir(&ROOT, *dir, name).await
+            }
             Ok(Some(found)) if found == id.key() => self.fs.unlink(&ROOT, *dir, name).await,
             Ok(_) | Err(FsError::Stale) => Ok(()),
             Err(error) => Err(error),
@@ -329,23 +478,47 @@ impl Restorer<'_> {
         spared
     }
 
-    async fn run(&mut self, goes_on: &(dyn Fn() -> bool + Sync), progress: Progress<'_>) -> Result<()> {
-        let Plan { items, extras, scope, .. } = self.plan;
+    async fn run(
+        &mut self,
+        goes_on: &(dyn Fn() -> bool + Sync),
+        progress: Progress<'_>,
+    ) -> Result<()> {
+        let Plan {
+            items,
+            extras,
+            scope,
+            ..
+        } = self.plan;
         let total = (items.len() + extras.len()) as u64;
         let mut step = |text, done: usize| {
             progress(text, done as u64, total);
-            if goes_on() { Ok(()) } else { Err(FsError::Interrupted) }
+            if goes_on() {
+                Ok(())
+            } else {
+                Err(FsError::Interrupted)
+            }
         };
         for at in 0..items.len() {
             step("restoring files", at)?;
             if at.is_multiple_of(REQUEST_INODES) {
-                let next = items[at..].iter().take(REQUEST_INODES).filter(|item| matches!(item.way, Way::Revive | Way::Stay));
-                self.fs.disk().ask_ahead(&Vec::from_iter(next.map(|item| (item.old.ino.object(), Mode::Exclusive))));
+                let next = items[at..]
+                    .iter()
+                    .take(REQUEST_INODES)
+                    .filter(|item| matches!(item.way, Way::Revive | Way::Stay));
+                self.fs.disk().ask_ahead(&Vec::from_iter(
+                    next.map(|item| (item.old.ino.object(), Mode::Exclusive)),
+                ));
             }
             self.restore_item(at).await?;
         }
         self.drop_copies().await?;
-        for (done, (at, is_spared)) in self.spared_extras().into_iter().enumerate().rev().enumerate() {
+        for (done, (at, is_spared)) in self
+            .spared_extras()
+            .into_iter()
+            .enumerate()
+            .rev()
+            .enumerate()
+        {
             step("removing newer files", items.len() + done)?;
             if !is_spared && let Err(error) = self.remove(&extras[at]).await {
                 self.note(Above::Extra(at), error)?;
@@ -366,7 +539,8 @@ impl FileSystem {
     /// Carries out a plan, and makes the result durable. It asks `goes_on` between two files.
     ///
     /// # Errors
-    /// `Interrupted`; `Stale` if the snapshot is deleted; `Disk(Lost)` if the node was cut off meanwhile. Another restore continues.
+    /// `Interrupted`; `Stale` if the snapshot is deleted; `Disk(Lost)` if the node was cut off
+    /// meanwhile. Another restore continues.
     pub fn restore<'a>(
         &'a self,
         plan: &'a Plan,
@@ -376,20 +550,41 @@ impl FileSystem {
         Box::pin(async move {
             let (life, before) = (self.disk().life(), self.disk().snapshots());
             let directories = plan.extras.iter().filter(|extra| extra.id.is_directory());
-            let places = directories.map(|extra| (extra.id.ino, (extra.dir, extra.name.clone()))).collect();
+            let places = directories
+                .map(|extra| (extra.id.ino, (extra.dir, extra.name.clone())))
+                .collect();
             let (dirs, linked, spared, returned, result) = Default::default();
             let (fs, then) = (self.for_restore(), self.as_of(&plan.snapshot));
-            let mut restorer = Restorer { fs, then, plan, dirs, places, linked, spared, returned, result };
+            let mut restorer = Restorer {
+                fs,
+                then,
+                plan,
+                dirs,
+                places,
+                linked,
+                spared,
+                returned,
+                result,
+            };
             // The other nodes have not waited for the restore of a node that was declared dead.
             let goes_on = || goes_on() && self.disk().life() == life;
-            let ended = Box::pin(restorer.run(&goes_on, progress)).await.and(restorer.drop_copies().await);
-            // A snapshot between an inode's removal and its revival shows the inode. A count on that snapshot charges it twice.
-            if self.has_quotas() && (before.counting().is_some() || self.disk().snapshots().made != before.made) {
+            let ended = Box::pin(restorer.run(&goes_on, progress))
+                .await
+                .and(restorer.drop_copies().await);
+            // A snapshot between an inode's removal and its revival shows the inode. A count on
+            // that snapshot charges it twice.
+            if self.has_quotas()
+                && (before.counting().is_some() || self.disk().snapshots().made != before.made)
+            {
                 self.call_for_count().await?;
             }
             // An earlier loss of a program is no failure of the restore.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-            if self.disk().life() == life { ended.map(|()| restorer.result) } else { Err(DiskError::Lost.into()) }
+            if self.disk().life() == life {
+                ended.map(|()| restorer.result)
+            } else {
+                Err(DiskError::Lost.into())
+            }
         })
     }
 }

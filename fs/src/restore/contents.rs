@@ -1,4 +1,5 @@
-//! Finds the blocks in which a file differs from its version in a snapshot. It reads no data: extents and the history tell.
+//! Finds the blocks in which a file differs from its version in a snapshot. It reads no data:
+//! extents and the history tell.
 
 use crate::error::{FsError, Result};
 use crate::store::extent::{self, Run};
@@ -13,7 +14,8 @@ use std::ops::Range;
 
 pub(super) const BS: u64 = BLOCK_SIZE as u64;
 
-/// The changes that give a file its old contents, after it has got its old size. All ranges count blocks.
+/// The changes that give a file its old contents, after it has got its old size. All ranges count
+/// blocks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Steps {
     /// The ranges whose blocks must go. This comes first.
@@ -26,7 +28,8 @@ pub(super) struct Steps {
     pub(super) copied: Vec<Range<u64>>,
     /// The number of blocks among those that the file lacks.
     pub(super) fresh: u64,
-    /// The number of blocks that earlier restores have returned for other snapshots. An overwrite copies them.
+    /// The number of blocks that earlier restores have returned for other snapshots. An overwrite
+    /// copies them.
     pub(super) shared: u64,
 }
 
@@ -43,11 +46,16 @@ fn extend(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
 
 /// The part of a range that one of some ascending runs has.
 fn run_in(runs: &[Run], range: &Range<u64>) -> Option<Run> {
-    runs.get(runs.partition_point(|run| run.end() <= range.start))?.clip(range.start, range.end)
+    runs.get(runs.partition_point(|run| run.end() <= range.start))?
+        .clip(range.start, range.end)
 }
 
 async fn runs_of(source: Source<'_>, file: &Inode) -> Result<Vec<Run>> {
-    if matches!(file.body, Body::Tree(_)) { extent::map(source, file, 0, u64::MAX).await } else { Ok(Vec::new()) }
+    if matches!(file.body, Body::Tree(_)) {
+        extent::map(source, file, 0, u64::MAX).await
+    } else {
+        Ok(Vec::new())
+    }
 }
 
 /// A file as a snapshot has it.
@@ -58,15 +66,30 @@ pub(super) struct Old<'a> {
 }
 
 impl<'a> Old<'a> {
-    pub(super) async fn read(view: Source<'_>, inode: &'a Inode, snapshot: SnapshotPoint) -> Result<Self> {
-        let runs = if inode.kind() == FileKind::File { runs_of(view, inode).await? } else { Vec::new() };
-        Ok(Old { inode, snapshot, runs })
+    pub(super) async fn read(
+        view: Source<'_>,
+        inode: &'a Inode,
+        snapshot: SnapshotPoint,
+    ) -> Result<Self> {
+        let runs = if inode.kind() == FileKind::File {
+            runs_of(view, inode).await?
+        } else {
+            Vec::new()
+        };
+        Ok(Old {
+            inode,
+            snapshot,
+            runs,
+        })
     }
 
     /// The steps that fill a new file.
     pub(super) fn steps_for_copy(&self) -> Steps {
         let mut steps = self.compare(&[], &[], false);
-        if self.inode.kind() == FileKind::File && matches!(self.inode.body, Body::Inline(_)) && self.inode.size > 0 {
+        if self.inode.kind() == FileKind::File
+            && matches!(self.inode.body, Body::Inline(_))
+            && self.inode.size > 0
+        {
             steps.copied.push(0..1);
         }
         steps
@@ -76,42 +99,66 @@ impl<'a> Old<'a> {
     ///
     /// # Errors
     /// `Corrupt` if the snapshot has lost a block of the file; those of the disk.
-    pub(super) async fn steps_for(&self, source: Source<'_>, now: &Inode, points_back: bool) -> Result<Steps> {
+    pub(super) async fn steps_for(
+        &self,
+        source: Source<'_>,
+        now: &Inode,
+        points_back: bool,
+    ) -> Result<Steps> {
         let mut steps = Steps::default();
         if now.kind() != FileKind::File {
             return Ok(steps);
         }
         // A file that is small enough for its inode needs at most one write.
-        if matches!(self.inode.body, Body::Inline(_)) || matches!(now.body, Body::Inline(_)) && self.inode.size <= BS / 2 {
-            steps.copied.extend((self.inode.size > 0 && self.inode.body != now.body).then_some(0..1));
+        if matches!(self.inode.body, Body::Inline(_))
+            || matches!(now.body, Body::Inline(_)) && self.inode.size <= BS / 2
+        {
+            steps
+                .copied
+                .extend((self.inode.size > 0 && self.inode.body != now.body).then_some(0..1));
             return Ok(steps);
         }
         let (mut overwritten, mut shared) = (Vec::new(), 0);
         if let Some(history) = History::of(source, now).await? {
-            let mut note = |record: Record| match (record.kind, record.place, record.serves(self.snapshot)) {
-                (Kind::Data, Place::Copy(_) | Place::Lost, true) => overwritten.push(record),
-                (_, Place::Returned, false) => shared += u64::from(record.blocks.len),
-                _ => {}
-            };
+            let mut note =
+                |record: Record| match (record.kind, record.place, record.serves(self.snapshot)) {
+                    (Kind::Data, Place::Copy(_) | Place::Lost, true) => overwritten.push(record),
+                    (_, Place::Returned, false) => shared += u64::from(record.blocks.len),
+                    _ => {}
+                };
             history.visit(source, 0..u64::MAX, &mut note).await?;
         }
-        if let Some(lost) = overwritten.iter().find(|record| record.place == Place::Lost && self.shows(record)) {
-            return Err(FsError::corrupt(lost.blocks.start, "the snapshot has lost this block"));
+        if let Some(lost) = overwritten
+            .iter()
+            .find(|record| record.place == Place::Lost && self.shows(record))
+        {
+            return Err(FsError::corrupt(
+                lost.blocks.start,
+                "the snapshot has lost this block",
+            ));
         }
         overwritten.sort_by_key(|record| record.offset);
-        Ok(Steps { shared, ..self.compare(&runs_of(source, now).await?, &overwritten, points_back) })
+        Ok(Steps {
+            shared,
+            ..self.compare(&runs_of(source, now).await?, &overwritten, points_back)
+        })
     }
 
     /// Whether the snapshot shows all blocks of a record.
     fn shows(&self, record: &Record) -> bool {
-        Run::of(record).is_among(&self.runs) && Run::of(record).end() <= self.inode.size.div_ceil(BS)
+        Run::of(record).is_among(&self.runs)
+            && Run::of(record).end() <= self.inode.size.div_ceil(BS)
     }
 
-    /// `overwritten` has the records of the snapshot's blocks that have other contents now, in the order of the file.
+    /// `overwritten` has the records of the snapshot's blocks that have other contents now, in the
+    /// order of the file.
     fn compare(&self, live: &[Run], overwritten: &[Record], points_back: bool) -> Steps {
         let (mut steps, end) = (Steps::default(), self.inode.size.div_ceil(BS));
         let (mut returned, mut reach) = (Vec::new(), 0);
-        for record in overwritten.iter().filter(|record| points_back && self.shows(record) && Run::of(record).is_among(live)) {
+        for record in overwritten
+            .iter()
+            .filter(|record| points_back && self.shows(record) && Run::of(record).is_among(live))
+        {
             // After a crash, two records can serve one block.
             if record.offset >= reach {
                 reach = Run::of(record).end();
@@ -119,8 +166,15 @@ impl<'a> Old<'a> {
                 steps.returned.push(*record);
             }
         }
-        let all = self.runs.iter().chain(live).copied().chain(overwritten.iter().map(Run::of));
-        let ends = Vec::from_iter(BTreeSet::from_iter(all.flat_map(|run| [run.at, run.end()]).chain([end])));
+        let all = self
+            .runs
+            .iter()
+            .chain(live)
+            .copied()
+            .chain(overwritten.iter().map(Run::of));
+        let ends = Vec::from_iter(BTreeSet::from_iter(
+            all.flat_map(|run| [run.at, run.end()]).chain([end]),
+        ));
         let (mut records, mut reach) = (overwritten.iter().peekable(), 0);
         for range in ends.windows(2).map(|pair| pair[0]..pair[1]) {
             while let Some(record) = records.next_if(|record| record.offset <= range.start) {
@@ -131,10 +185,12 @@ impl<'a> Old<'a> {
             match then.filter(|then| !then.unwritten && range.start < end) {
                 None if now.is_none_or(|now| now.unwritten && then.is_some()) => {}
                 None => extend(&mut steps.punched, range),
-                Some(_) if run_in(&returned, &range).is_some() || then == now && !is_overwritten => {}
+                Some(_)
+                    if run_in(&returned, &range).is_some() || then == now && !is_overwritten => {}
                 Some(then) if points_back && !is_overwritten => {
                     steps.pointed.push(then);
-                    now.into_iter().for_each(|_| extend(&mut steps.punched, range.clone()));
+                    now.into_iter()
+                        .for_each(|_| extend(&mut steps.punched, range.clone()));
                 }
                 Some(then) => {
                     steps.fresh += if now.is_none() { then.len.into() } else { 0 };
@@ -148,11 +204,17 @@ impl<'a> Old<'a> {
 
 impl Steps {
     pub(super) fn is_empty(&self) -> bool {
-        self.punched.is_empty() && self.pointed.is_empty() && self.returned.is_empty() && self.copied.is_empty()
+        self.punched.is_empty()
+            && self.pointed.is_empty()
+            && self.returned.is_empty()
+            && self.copied.is_empty()
     }
 
     /// The number of blocks whose contents return.
     pub(super) fn returning(&self) -> u64 {
-        self.returned.iter().map(|record| u64::from(record.blocks.len)).sum()
+        self.returned
+            .iter()
+            .map(|record| u64::from(record.blocks.len))
+            .sum()
     }
 }

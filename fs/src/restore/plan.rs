@@ -1,7 +1,9 @@
-//! Compares a snapshot with one of the present, from the top of the scope down, and adds up the space for a restore.
+//! Compares a snapshot with one of the present, from the top of the scope down, and adds up the
+//! space for a restore.
 //!
-//! It takes no token of a file. It lists only the scope's directories, and reads only the scope's inodes. For a whole file system,
-//! the disks name the inodes that have changed, and it reads no other files.
+//! It takes no token of a file. It lists only the scope's directories, and reads only the scope's
+//! inodes. For a whole file system, the disks name the inodes that have changed, and it reads no
+//! other files.
 
 use super::Means;
 use super::apply::RETURN_BLOCKS;
@@ -146,18 +148,30 @@ async fn list(view: &FileSystem, dir: Ino) -> Result<Names> {
     let mut names = Names::new();
     let mut note = |entry: crate::DirEntry| {
         // The name must not keep its block in memory.
-        names.insert(Bytes::copy_from_slice(&entry.name), Id { ino: entry.ino, generation: entry.generation, kind: entry.kind });
+        names.insert(
+            Bytes::copy_from_slice(&entry.name),
+            Id {
+                ino: entry.ino,
+                generation: entry.generation,
+                kind: entry.kind,
+            },
+        );
         true
     };
-    view.read_directory_unnoticed(dir, 2, &mut note, Detail::Names).await?;
+    view.read_directory_unnoticed(dir, 2, &mut note, Detail::Names)
+        .await?;
     Ok(names)
 }
 
 async fn top_of(view: &FileSystem, scope: &Scope) -> Result<Id> {
     let top = view.lookup_path(&scope.dir.0).await?;
-    Some(Id { ino: top.ino, generation: top.generation, kind: top.kind })
-        .filter(|top| top.is_directory())
-        .ok_or(FsError::NotDirectory)
+    Some(Id {
+        ino: top.ino,
+        generation: top.generation,
+        kind: top.kind,
+    })
+    .filter(|top| top.is_directory())
+    .ok_or(FsError::NotDirectory)
 }
 
 struct Planner<'a> {
@@ -180,19 +194,29 @@ struct Planner<'a> {
 
 impl Planner<'_> {
     fn admits(&self, name: &[u8]) -> bool {
-        self.plan.scope.only.as_ref().map_or(name != OWN_DIRECTORY.as_bytes(), |only| only == name)
+        self.plan
+            .scope
+            .only
+            .as_ref()
+            .map_or(name != OWN_DIRECTORY.as_bytes(), |only| only == name)
     }
 
     fn may_differ(&self, ino: Ino) -> bool {
-        self.changed.as_ref().is_none_or(|changed| changed.contains(&ino))
+        self.changed
+            .as_ref()
+            .is_none_or(|changed| changed.contains(&ino))
     }
 
     /// The directories and names that lead to an inode in the present.
     async fn places(&self, ino: Ino) -> Result<Vec<(Ino, Bytes)>> {
-        let Some(inode) = present(self.now.inode(ino).await)? else { return Ok(Vec::new()) };
+        let Some(inode) = present(self.now.inode(ino).await)? else {
+            return Ok(Vec::new());
+        };
         let mut places = Vec::new();
         for record in parents::all(Source::disk(self.now.disk()), &inode).await? {
-            let Ok(name) = self.now.find_entry(ino, record).await? else { continue };
+            let Ok(name) = self.now.find_entry(ino, record).await? else {
+                continue;
+            };
             if self.now.leads_to(Ino(record.dir), &name).await? == Some((ino, inode.generation)) {
                 places.push((Ino(record.dir), name));
             }
@@ -218,14 +242,16 @@ impl Planner<'_> {
                 None => break false,
             }
         };
-        self.inside.extend(way.into_iter().map(|dir| (dir, is_inside)));
+        self.inside
+            .extend(way.into_iter().map(|dir| (dir, is_inside)));
         Ok(is_inside)
     }
 
     /// How an inode gets a name that it lacks.
     async fn way_of(&mut self, now: &Inode) -> Result<Way> {
         if now.age.until.is_some() || now.is_orphan() {
-            let may_return = self.plan.means.points_back && !self.plan.means.dead.contains(&now.ino);
+            let may_return =
+                self.plan.means.points_back && !self.plan.means.dead.contains(&now.ino);
             return Ok(if may_return { Way::Revive } else { Way::Copy });
         }
         for place in self.places(now.ino).await? {
@@ -238,15 +264,35 @@ impl Planner<'_> {
 
     fn cost_of(&mut self, steps: &Steps) -> u64 {
         let (copied, returning) = (total(&steps.copied), steps.returning());
-        let pieces =
-            [steps.punched.len(), steps.pointed.len(), steps.returned.len(), steps.copied.len()].iter().sum::<usize>() as u64;
+        let pieces = [
+            steps.punched.len(),
+            steps.pointed.len(),
+            steps.returned.len(),
+            steps.copied.len(),
+        ]
+        .iter()
+        .sum::<usize>() as u64;
         self.returning += returning;
-        let nodes = 2 * (pieces + (total(&steps.punched) + copied) / u64::from(sld::RUN_MAX)) / PER_NODE;
-        nodes + steps.shared.min(copied + returning) + if self.pays_for_overwrites { copied } else { steps.fresh }
+        let nodes =
+            2 * (pieces + (total(&steps.punched) + copied) / u64::from(sld::RUN_MAX)) / PER_NODE;
+        nodes
+            + steps.shared.min(copied + returning)
+            + if self.pays_for_overwrites {
+                copied
+            } else {
+                steps.fresh
+            }
     }
 
-    /// Judges a name of the snapshot that is no directory. Returns its way and its cost, unless it is right.
-    async fn judge_file(&mut self, stored: Source<'_>, old: Id, dir: Option<Ino>, has_name: bool) -> Result<Option<(Way, u64)>> {
+    /// Judges a name of the snapshot that is no directory. Returns its way and its cost, unless it
+    /// is right.
+    async fn judge_file(
+        &mut self,
+        stored: Source<'_>,
+        old: Id,
+        dir: Option<Ino>,
+        has_name: bool,
+    ) -> Result<Option<(Way, u64)>> {
         let now = damage(load_even_removed(stored, old.ino).await)?.ok();
         let now = now.filter(|now| now.generation == old.generation && now.flags & MENDED == 0);
         let way = match &now {
@@ -255,26 +301,40 @@ impl Planner<'_> {
             None => Way::Copy,
         };
         let (mut cost, mut differs) = (0, false);
-        if way == Way::Copy || now.as_ref().is_some_and(|now| may_have_changed(now, &self.plan.snapshot)) {
+        if way == Way::Copy
+            || now
+                .as_ref()
+                .is_some_and(|now| may_have_changed(now, &self.plan.snapshot))
+        {
             let (then, points_back) = (self.then.clone(), self.plan.means.points_back);
             let model = Model::read(&then, old.ino).await?;
-            let contents = Old::read(Source::disk(then.disk()), &model.inode, self.plan.snapshot.number).await?;
+            let contents = Old::read(
+                Source::disk(then.disk()),
+                &model.inode,
+                self.plan.snapshot.number,
+            )
+            .await?;
             let is_first = model.inode.links == 1 || self.counted.insert(old.ino);
             match now.as_ref().filter(|_| way != Way::Copy) {
                 None if is_first => cost = 1 + model.inode.blocks,
                 None => {}
                 Some(now) => {
                     let steps = contents.steps_for(stored, now, points_back).await?;
-                    differs = !steps.is_empty() || now.size != model.inode.size || !model.matches(stored, now).await?;
+                    differs = !steps.is_empty()
+                        || now.size != model.inode.size
+                        || !model.matches(stored, now).await?;
                     // An inode that has changed since the last snapshot has its copy already.
-                    let has_copy = !self.pays_for_overwrites && way == Way::Stay && now.age.history.is_some();
+                    let has_copy =
+                        !self.pays_for_overwrites && way == Way::Stay && now.age.history.is_some();
                     if differs && is_first {
                         cost = self.cost_of(&steps) + if has_copy { 0 } else { 1 + INODE_COST };
                     }
                 }
             }
         }
-        let keeps_record = |now: &Inode| now.age.until.is_some() && now.parents.first().map(|record| Ino(record.dir)) == dir;
+        let keeps_record = |now: &Inode| {
+            now.age.until.is_some() && now.parents.first().map(|record| Ino(record.dir)) == dir
+        };
         Ok(match way {
             Way::Stay => differs.then_some((way, cost)),
             Way::Revive if now.as_ref().is_some_and(keeps_record) => Some((way, cost)),
@@ -282,46 +342,82 @@ impl Planner<'_> {
         })
     }
 
-    async fn judge_directory(&mut self, stored: Source<'_>, old: Id, has_name: bool) -> Result<Option<(Way, u64)>> {
+    async fn judge_directory(
+        &mut self,
+        stored: Source<'_>,
+        old: Id,
+        has_name: bool,
+    ) -> Result<Option<(Way, u64)>> {
         if has_name {
             return Ok(Some((Way::Pass, 0)));
         }
-        let now = damage(load_even_removed(stored, old.ino).await)?.ok().filter(|now| now.generation == old.generation);
-        Ok(Some((if let Some(now) = now { self.way_of(&now).await? } else { Way::Copy }, 0)))
+        let now = damage(load_even_removed(stored, old.ino).await)?
+            .ok()
+            .filter(|now| now.generation == old.generation);
+        Ok(Some((
+            if let Some(now) = now {
+                self.way_of(&now).await?
+            } else {
+                Way::Copy
+            },
+            0,
+        )))
     }
 
-    /// Compares the directory of an item with the one that has its place in the present. Adds the items and extras within it.
+    /// Compares the directory of an item with the one that has its place in the present. Adds the
+    /// items and extras within it.
     async fn compare(&mut self, at: usize, progress: Progress<'_>) -> Result<()> {
         let Item { old, way, now, .. } = &self.plan.items[at];
         let (old, is_named) = (*old, *way == Way::Pass);
-        let live = if *way == Way::Copy { None } else { Some(now.filter(|_| is_named).unwrap_or(old).ino) };
+        let live = if *way == Way::Copy {
+            None
+        } else {
+            Some(now.filter(|_| is_named).unwrap_or(old).ino)
+        };
         let present = live.filter(|_| *way != Way::Revive);
         let is_same = present == Some(old.ino) && !self.may_differ(old.ino);
-        let (model, mut wanted) = (Model::read(&self.then, old.ino).await?, list(&self.then, old.ino).await?);
+        let (model, mut wanted) = (
+            Model::read(&self.then, old.ino).await?,
+            list(&self.then, old.ino).await?,
+        );
         let (mut found, mut blocks, mut differs) = (Names::new(), 0, !is_named);
         if is_same {
             found.clone_from(&wanted);
         } else if let Some(dir) = present {
             let inode = self.now.inode(dir).await?;
             let has_attributes = at > 0 || self.plan.scope.only.is_none();
-            differs |= has_attributes && !model.matches(Source::disk(self.now.disk()), &inode).await?;
+            differs |=
+                has_attributes && !model.matches(Source::disk(self.now.disk()), &inode).await?;
             (found, blocks) = (list(&self.now, dir).await?, inode.blocks);
         }
         if at == 0 {
-            [&mut wanted, &mut found].into_iter().for_each(|names| names.retain(|name, _| self.admits(name)));
+            [&mut wanted, &mut found]
+                .into_iter()
+                .for_each(|names| names.retain(|name, _| self.admits(name)));
         }
         self.compared += wanted.len() as u64;
         let (mut names, mut bytes) = (0, 0);
-        let mut wanted = Vec::from_iter(wanted.into_iter().map(|(name, old)| (found.remove(&name), name, old)));
-        wanted.retain(|(now, _, old)| *now != Some(*old) || old.is_directory() || self.may_differ(old.ino));
+        let mut wanted = Vec::from_iter(
+            wanted
+                .into_iter()
+                .map(|(name, old)| (found.remove(&name), name, old)),
+        );
+        wanted.retain(|(now, _, old)| {
+            *now != Some(*old) || old.is_directory() || self.may_differ(old.ino)
+        });
         for some in wanted.chunks(REQUEST_INODES) {
             progress("comparing files", self.compared, 0);
-            let stored = preloaded(self.live.shared_disk(), &Vec::from_iter(some.iter().map(|(.., old)| old.ino))).await;
+            let stored = preloaded(
+                self.live.shared_disk(),
+                &Vec::from_iter(some.iter().map(|(.., old)| old.ino)),
+            )
+            .await;
             let source = Source::disk(&stored);
             let mut changed = Vec::new();
             for (.., old) in some {
                 let now = load_even_removed(source, old.ino).await;
-                let is_needed = old.is_directory() || now.is_ok_and(|now| may_have_changed(&now, &self.plan.snapshot));
+                let is_needed = old.is_directory()
+                    || now.is_ok_and(|now| may_have_changed(&now, &self.plan.snapshot));
                 changed.extend(is_needed.then_some(old.ino.block()));
             }
             self.then.disk().preload(&changed).await;
@@ -331,52 +427,99 @@ impl Planner<'_> {
                     true => self.judge_directory(source, *old, has_name).await,
                     false => self.judge_file(source, *old, live, has_name).await,
                 };
-                let Some((way, cost)) = damage(judged)?.unwrap_or_else(|error| Some((Way::Fail(error.into()), 0))) else {
+                let Some((way, cost)) =
+                    damage(judged)?.unwrap_or_else(|error| Some((Way::Fail(error.into()), 0)))
+                else {
                     continue;
                 };
                 if !has_name {
                     (names, bytes) = (names + 1, bytes + ENTRY_BYTES + name.len() as u64);
-                    // A file loses its name to the right inode, and a directory must make way first.
-                    found.extend(now.filter(|now| now.is_directory()).map(|now| (name.clone(), now)));
+                    // A file loses its name to the right inode, and a directory must make way
+                    // first.
+                    found.extend(
+                        now.filter(|now| now.is_directory())
+                            .map(|now| (name.clone(), now)),
+                    );
                 }
                 let counts = &mut self.plan.counts;
                 counts.blocks += cost;
                 counts.added += u64::from(now.is_none());
                 counts.modified += u64::from(now.is_some() && way != Way::Pass);
-                self.plan.items.push(Item { above: at, name: name.clone(), old: *old, way, now: *now });
+                self.plan.items.push(Item {
+                    above: at,
+                    name: name.clone(),
+                    old: *old,
+                    way,
+                    now: *now,
+                });
             }
         }
         names += found.len() as u64;
         if differs || names > 0 {
-            self.plan.counts.blocks += INODE_COST + blocks.min(names) + 2 * bytes / BLOCK_SIZE as u64;
+            self.plan.counts.blocks +=
+                INODE_COST + blocks.min(names) + 2 * bytes / BLOCK_SIZE as u64;
             if is_named {
                 self.plan.items[at].way = Way::Stay;
                 self.plan.counts.modified += u64::from(differs && names == 0);
             }
         }
         let dir = present.unwrap_or_default();
-        self.plan.extras.extend(found.into_iter().map(|(name, id)| Extra { above: Above::Item(at), dir, name, id }));
+        self.plan
+            .extras
+            .extend(found.into_iter().map(|(name, id)| Extra {
+                above: Above::Item(at),
+                dir,
+                name,
+                id,
+            }));
         Ok(())
     }
 
     /// Adds the contents of the directories that must go, and the cost of all removals.
     async fn list_extras(&mut self, progress: Progress<'_>) -> Result<()> {
-        let moved = BTreeSet::from_iter(self.plan.items.iter().filter(|item| item.way == Way::Move).map(|item| item.old.ino));
+        let moved = BTreeSet::from_iter(
+            self.plan
+                .items
+                .iter()
+                .filter(|item| item.way == Way::Move)
+                .map(|item| item.old.ino),
+        );
         let mut next = 0;
         while next < self.plan.extras.len() {
             progress("comparing files", self.compared + next as u64, 0);
-            let some = Vec::from_iter(self.plan.extras[next..].iter().take(REQUEST_INODES).map(|extra| extra.id));
-            self.now.disk().preload(&Vec::from_iter(some.iter().map(|id| id.ino.block()))).await;
-            for (at, id) in (next..).zip(&some).filter(|(_, id)| !moved.contains(&id.ino)) {
+            let some = Vec::from_iter(
+                self.plan.extras[next..]
+                    .iter()
+                    .take(REQUEST_INODES)
+                    .map(|extra| extra.id),
+            );
+            self.now
+                .disk()
+                .preload(&Vec::from_iter(some.iter().map(|id| id.ino.block())))
+                .await;
+            for (at, id) in (next..)
+                .zip(&some)
+                .filter(|(_, id)| !moved.contains(&id.ino))
+            {
                 self.plan.counts.removed += 1;
                 // The removal reports the damage.
-                let Ok(inode) = damage(self.now.inode(id.ino).await)? else { continue };
-                if self.plan.means.keeps_present && (id.is_directory() || inode.links > 1 || inode.blocks > REMOVED_AT_ONCE) {
-                    let nodes = if id.is_directory() { inode.blocks } else { inode.blocks / u64::from(sld::RUN_MAX) / PER_NODE };
+                let Ok(inode) = damage(self.now.inode(id.ino).await)? else {
+                    continue;
+                };
+                if self.plan.means.keeps_present
+                    && (id.is_directory() || inode.links > 1 || inode.blocks > REMOVED_AT_ONCE)
+                {
+                    let nodes = if id.is_directory() {
+                        inode.blocks
+                    } else {
+                        inode.blocks / u64::from(sld::RUN_MAX) / PER_NODE
+                    };
                     self.plan.counts.blocks += INODE_COST + nodes;
                 }
                 if id.is_directory() {
-                    let names = damage(list(&self.now, id.ino).await)?.unwrap_or_default().into_iter();
+                    let names = damage(list(&self.now, id.ino).await)?
+                        .unwrap_or_default()
+                        .into_iter();
                     self.plan.extras.extend(names.map(|(name, inner)| Extra {
                         above: Above::Extra(at),
                         dir: id.ino,
@@ -391,16 +534,19 @@ impl Planner<'_> {
     }
 }
 
-/// Whether an inode may differ from its version in a snapshot. After a crash, only its history may tell.
+/// Whether an inode may differ from its version in a snapshot. After a crash, only its history may
+/// tell.
 pub(super) fn may_have_changed(inode: &Inode, snapshot: &Snapshot) -> bool {
     inode.age.since >= snapshot.number || inode.age.history.is_some()
 }
 
 impl FileSystem {
-    /// Plans the restore of a part of a snapshot. `present` must be a snapshot that the caller has just taken.
+    /// Plans the restore of a part of a snapshot. `present` must be a snapshot that the caller has
+    /// just taken.
     ///
     /// # Errors
-    /// `NotFound` or `NotDirectory` if one of the two lacks the scope's directory; `Stale` if one is deleted; those of the disk.
+    /// `NotFound` or `NotDirectory` if one of the two lacks the scope's directory; `Stale` if one
+    /// is deleted; those of the disk.
     pub fn plan_restore<'a>(
         &'a self,
         (snapshot, present): (&'a Snapshot, &'a Snapshot),
@@ -412,16 +558,27 @@ impl FileSystem {
             let (then, now, mut changed) = (self.as_of(snapshot), self.as_of(present), None);
             let (old, top) = (top_of(&then, scope).await?, top_of(&now, scope).await?);
             if top.ino == self.root() && scope.only.is_none() {
-                let (mut all, changed) = (Changed::after(self.disk(), snapshot.counter), changed.insert(BTreeSet::new()));
+                let (mut all, changed) = (
+                    Changed::after(self.disk(), snapshot.counter),
+                    changed.insert(BTreeSet::new()),
+                );
                 while let Some(batch) = all.next(self.disk()).await? {
                     changed.extend(batch.iter().map(|(_, tag)| Ino(tag.owner)));
                     let (done, total) = all.progress();
                     progress("searching for changes", done, total);
                 }
             }
-            let is_newer = |other: &Snapshot| other.number > snapshot.number && other.number != present.number;
-            let pays_for_overwrites = means.keeps_present || self.disk().snapshots().all.iter().any(is_newer);
-            let items = vec![Item { above: 0, name: Bytes::new(), old, way: Way::Pass, now: Some(top) }];
+            let is_newer =
+                |other: &Snapshot| other.number > snapshot.number && other.number != present.number;
+            let pays_for_overwrites =
+                means.keeps_present || self.disk().snapshots().all.iter().any(is_newer);
+            let items = vec![Item {
+                above: 0,
+                name: Bytes::new(),
+                old,
+                way: Way::Pass,
+                now: Some(top),
+            }];
             let plan = Plan {
                 counts: Counts::default(),
                 snapshot: snapshot.clone(),
@@ -447,7 +604,9 @@ impl FileSystem {
             for at in 0.. {
                 match planner.plan.items.get(at) {
                     None => break,
-                    Some(Item { way: Way::Fail(_), .. }) => {}
+                    Some(Item {
+                        way: Way::Fail(_), ..
+                    }) => {}
                     Some(item) if !item.old.is_directory() => {}
                     Some(_) => {
                         if let Err(error) = damage(Box::pin(planner.compare(at, progress)).await)? {

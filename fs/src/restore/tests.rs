@@ -14,18 +14,35 @@ use crate::transfer::record::Path;
 use crate::{FileKind, FsError, NewNode, RenameFlags};
 use cluster::config::SnapshotPoint;
 
-const POINTS_BACK: Means = Means { points_back: true, keeps_present: true, dead: BTreeSet::new() };
+const POINTS_BACK: Means = Means {
+    points_back: true,
+    keeps_present: true,
+    dead: BTreeSet::new(),
+};
 
 fn scope(dir: &'static str) -> Scope {
-    Scope { dir: Path(dir.as_bytes().into()), ..Scope::default() }
+    Scope {
+        dir: Path(dir.as_bytes().into()),
+        ..Scope::default()
+    }
 }
 
 /// Each path with all that a restore brings back, and the first path of its inode.
 fn essence(listing: &Listing) -> Vec<(String, String, bytes::Bytes)> {
     let mut first = std::collections::BTreeMap::new();
     let all = listing.0.iter().map(|(path, (found, contents, xattrs))| {
-        let (first, xattrs) = (first.entry(found.ino).or_insert(path), blake3::hash(&xattrs.concat()));
-        (path.clone(), format!("{:?}", (found.mode, found.uid, found.gid, found.mtime, xattrs, first)), contents.clone())
+        let (first, xattrs) = (
+            first.entry(found.ino).or_insert(path),
+            blake3::hash(&xattrs.concat()),
+        );
+        (
+            path.clone(),
+            format!(
+                "{:?}",
+                (found.mode, found.uid, found.gid, found.mtime, xattrs, first)
+            ),
+            contents.clone(),
+        )
     });
     all.collect()
 }
@@ -35,8 +52,13 @@ impl Scene {
     async fn plan(&mut self, snapshot: SnapshotPoint, scope: &Scope, means: Means) -> Plan {
         let (present, keeps_present) = (self.take_snapshot().await, means.keeps_present);
         let all = self.fs.disk().snapshots();
-        let [snapshot, taken] = [snapshot, present].map(|number| all.first_in(number..=number).unwrap());
-        let plan = self.fs.plan_restore((snapshot, taken), scope, means, &mut |_, _, _| {}).await.unwrap();
+        let [snapshot, taken] =
+            [snapshot, present].map(|number| all.first_in(number..=number).unwrap());
+        let plan = self
+            .fs
+            .plan_restore((snapshot, taken), scope, means, &mut |_, _, _| {})
+            .await
+            .unwrap();
         if !keeps_present {
             self.delete(&[present].into());
         }
@@ -44,41 +66,77 @@ impl Scene {
     }
 
     async fn apply(&self, plan: &Plan) -> Restored {
-        self.fs.restore(plan, &|| true, &mut |_, _, _| {}).await.unwrap()
+        self.fs
+            .restore(plan, &|| true, &mut |_, _, _| {})
+            .await
+            .unwrap()
     }
 
-    /// Restores everything, which must succeed within the planned space. Returns the number of blocks that this has taken.
+    /// Restores everything, which must succeed within the planned space. Returns the number of
+    /// blocks that this has taken.
     async fn restore(&mut self, snapshot: SnapshotPoint, means: Means, context: &str) -> u64 {
-        let (plan, used) = (self.plan(snapshot, &Scope::default(), means).await, self.used().await);
+        let (plan, used) = (
+            self.plan(snapshot, &Scope::default(), means).await,
+            self.used().await,
+        );
         assert_eq!(self.apply(&plan).await.failures, [], "{context}");
         self.require_as_in(snapshot, context).await;
         let taken = self.used().await.saturating_sub(used);
-        assert!(taken <= plan.counts.blocks + plan.counts.blocks / 4 + 8, "{context}: {taken} blocks for {:?}", plan.counts);
+        assert!(
+            taken <= plan.counts.blocks + plan.counts.blocks / 4 + 8,
+            "{context}: {taken} blocks for {:?}",
+            plan.counts
+        );
         taken
     }
 
     async fn require_as_in(&self, snapshot: SnapshotPoint, context: &str) {
-        let (found, wanted) = (essence(&Listing::of(&self.fs).await.unwrap()), essence(&self.expected[&snapshot]));
-        let differing = found.iter().zip(&wanted).find(|(found, wanted)| found != wanted);
-        let differing = differing.map(|(found, wanted)| [found, wanted].map(|(path, facts, _)| (path, facts)));
+        let (found, wanted) = (
+            essence(&Listing::of(&self.fs).await.unwrap()),
+            essence(&self.expected[&snapshot]),
+        );
+        let differing = found
+            .iter()
+            .zip(&wanted)
+            .find(|(found, wanted)| found != wanted);
+        let differing =
+            differing.map(|(found, wanted)| [found, wanted].map(|(path, facts, _)| (path, facts)));
         assert_eq!((differing, found.len()), (None, wanted.len()), "{context}");
     }
 
     async fn dir(&self, above: Ino, name: &str) -> Ino {
-        self.fs.make(&ROOT, above, name.as_bytes(), NewNode::Directory, 0o755).await.unwrap().ino
+        self.fs
+            .make(&ROOT, above, name.as_bytes(), NewNode::Directory, 0o755)
+            .await
+            .unwrap()
+            .ino
     }
 
     async fn file_in(&self, dir: Ino, name: &str, blocks: u64) -> Ino {
-        let ino = self.fs.make(&ROOT, dir, name.as_bytes(), NewNode::File, 0o644).await.unwrap().ino;
+        let ino = self
+            .fs
+            .make(&ROOT, dir, name.as_bytes(), NewNode::File, 0o644)
+            .await
+            .unwrap()
+            .ino;
         self.write(ino, 0..blocks, name.len() as u8).await.unwrap();
         ino
     }
 
     async fn remove_tree(&self, above: Ino, name: &str) {
         let below = format!("/{name}/");
-        for path in Listing::of(&self.fs).await.unwrap().0.keys().filter(|path| path.starts_with(&below)) {
+        for path in Listing::of(&self.fs)
+            .await
+            .unwrap()
+            .0
+            .keys()
+            .filter(|path| path.starts_with(&below))
+        {
             let dir = self.fs.lookup(above, name.as_bytes()).await.unwrap().ino;
-            self.fs.unlink(&ROOT, dir, &path.as_bytes()[below.len()..]).await.unwrap();
+            self.fs
+                .unlink(&ROOT, dir, &path.as_bytes()[below.len()..])
+                .await
+                .unwrap();
         }
         self.fs.rmdir(&ROOT, above, name.as_bytes()).await.unwrap();
     }
@@ -88,7 +146,8 @@ impl Scene {
     }
 }
 
-/// Each round works at random, and then restores one of the snapshots. A crash may end the restore, which then runs again.
+/// Each round works at random, and then restores one of the snapshots. A crash may end the restore,
+/// which then runs again.
 async fn restore_randomly(seed: u64) {
     let mut scene = Scene::new(&[12_288, 12_288]).await;
     let mut workload = Workload::new(seed, vec![scene.fs.root()]);
@@ -105,13 +164,21 @@ async fn restore_randomly(seed: u64) {
         }
         let all = Vec::from_iter(scene.all());
         let snapshot = all[workload.random.below(all.len() as u64) as usize];
-        let means = Means { points_back: seed % 4 != 3, keeps_present: workload.random.below(3) > 0, ..POINTS_BACK };
+        let means = Means {
+            points_back: seed % 4 != 3,
+            keeps_present: workload.random.below(3) > 0,
+            ..POINTS_BACK
+        };
         if workload.random.below(2) == 0 {
             let plan = scene.plan(snapshot, &Scope::default(), means.clone()).await;
             let before = scene.record();
             scene.apply(&plan).await;
             let graph = Graph::new(&scene.fs.memory().recorded());
-            scene = scene.crashed(&before, &graph, &graph.random_closed(workload.random.below(u64::MAX)));
+            scene = scene.crashed(
+                &before,
+                &graph,
+                &graph.random_closed(workload.random.below(u64::MAX)),
+            );
             workload.open = Some(Vec::new());
             let report = scene.fs.report().await;
             assert!(report.is_sound(), "{context}: {:?}", report.issues);
@@ -121,11 +188,26 @@ async fn restore_randomly(seed: u64) {
         }
         scene.restore(snapshot, means, &context).await;
         scene.verify(&context).await;
-        scene.delete(&scene.all().into_iter().filter(|_| workload.random.below(3) == 0).collect());
+        scene.delete(
+            &scene
+                .all()
+                .into_iter()
+                .filter(|_| workload.random.below(3) == 0)
+                .collect(),
+        );
         scene.expire().await;
         scene.verify(&context).await;
-        let live = Listing::of(&scene.fs).await.unwrap().0.into_values().map(|(found, ..)| found);
-        workload.dirs = live.filter(|found| found.kind == FileKind::Directory).map(|found| found.ino).take(4).collect();
+        let live = Listing::of(&scene.fs)
+            .await
+            .unwrap()
+            .0
+            .into_values()
+            .map(|(found, ..)| found);
+        workload.dirs = live
+            .filter(|found| found.kind == FileKind::Directory)
+            .map(|found| found.ino)
+            .take(4)
+            .collect();
     }
     let context = format!("seed {seed}");
     workload.close_all(&scene.fs).await;
@@ -141,14 +223,21 @@ async fn random_restores_change_no_snapshot() {
     }
 }
 
-/// Runs something, and requires that each state after a crash keeps all snapshots, and that a restore ends it well.
+/// Runs something, and requires that each state after a crash keeps all snapshots, and that a
+/// restore ends it well.
 async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&Scene)) -> usize {
     let before = scene.record();
     run(scene).await;
     let graph = Graph::new(&scene.fs.memory().recorded());
     let states = graph.all_closed(100_000).expect("few enough states");
-    for (state, collects) in states.iter().flat_map(|state| [(state, false), (state, true)]) {
-        let (mut scene, context) = (scene.crashed(&before, &graph, state), format!("{context}, versions {state:?}, {collects}"));
+    for (state, collects) in states
+        .iter()
+        .flat_map(|state| [(state, false), (state, true)])
+    {
+        let (mut scene, context) = (
+            scene.crashed(&before, &graph, state),
+            format!("{context}, versions {state:?}, {collects}"),
+        );
         scene.verify(&context).await;
         let report = scene.fs.report().await;
         assert!(report.is_sound(), "{context}: {:?}", report.issues);
@@ -156,7 +245,8 @@ async fn check_crashes(scene: &mut Scene, context: &str, run: impl AsyncFnOnce(&
             scene.collect().await;
             scene.restore(SnapshotPoint(1), POINTS_BACK, &context).await;
         }
-        // A record that shares a block with the file goes wrong when the file overwrites the block, and frees it.
+        // A record that shares a block with the file goes wrong when the file overwrites the block,
+        // and frees it.
         if let Ok(file) = scene.fs.lookup(scene.fs.root(), b"a").await {
             let _ = scene.write(file.ino, 0..1, 9).await;
             let _ = scene.fs.truncate(file.ino, 0).await;
@@ -180,15 +270,24 @@ async fn prepare() -> (Scene, Ino) {
 }
 
 async fn crash_restores() {
-    let (length, mut states) = (std::env::var("PULSAR_CRASH_LENGTH").map_or(1, |length| length.parse().unwrap()), 0);
+    let (length, mut states) = (
+        std::env::var("PULSAR_CRASH_LENGTH").map_or(1, |length| length.parse().unwrap()),
+        0,
+    );
     for number in 0..OPERATIONS.pow(length) {
-        let operations = Vec::from_iter((0..length).map(|digit| number / OPERATIONS.pow(digit) % OPERATIONS));
+        let operations =
+            Vec::from_iter((0..length).map(|digit| number / OPERATIONS.pow(digit) % OPERATIONS));
         let (mut scene, dir) = prepare().await;
         for (operation, byte) in operations.iter().zip(2..) {
             let _ = perform(&scene.fs, dir, *operation, byte).await;
         }
-        let plan = scene.plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK).await;
-        states += check_crashes(&mut scene, &format!("{operations:?}"), async |scene| drop(scene.apply(&plan).await)).await;
+        let plan = scene
+            .plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK)
+            .await;
+        states += check_crashes(&mut scene, &format!("{operations:?}"), async |scene| {
+            drop(scene.apply(&plan).await)
+        })
+        .await;
     }
     println!("{states} crash states");
     assert!(states > 100);
@@ -196,7 +295,10 @@ async fn crash_restores() {
 
 #[test]
 fn no_crash_spoils_a_restore() {
-    planted::require_found(&[Bug::PointerBeforeRelease, Bug::FreeBeforeReturn], crash_restores);
+    planted::require_found(
+        &[Bug::PointerBeforeRelease, Bug::FreeBeforeReturn],
+        crash_restores,
+    );
 }
 
 #[test]
@@ -204,34 +306,46 @@ fn crashed_revivals_leave_no_orphans() {
     planted::require_found(&[Bug::RevivalBeforeEntry], async || {
         let (mut scene, _) = prepare().await;
         scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await.unwrap();
-        let plan = scene.plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK).await;
+        let plan = scene
+            .plan(SnapshotPoint(1), &Scope::default(), POINTS_BACK)
+            .await;
         let before = scene.record();
         scene.apply(&plan).await;
         let graph = Graph::new(&scene.fs.memory().recorded());
         for state in graph.all_closed(1000).unwrap() {
             let scene = scene.crashed(&before, &graph, &state);
             scene.collect().await;
-            assert_eq!(scene.fs.lookup(scene.fs.root(), LOST_AND_FOUND).await, Err(FsError::NotFound), "{state:?}");
+            assert_eq!(
+                scene.fs.lookup(scene.fs.root(), LOST_AND_FOUND).await,
+                Err(FsError::NotFound),
+                "{state:?}"
+            );
         }
     });
 }
 
 #[test]
 fn later_changes_keep_returned_blocks() {
-    planted::require_found(&[Bug::OverwriteIgnoresReturn, Bug::FreeIgnoresReturn], async || {
-        // A write, a truncation and a removal, before and after a further snapshot.
-        for (operation, snapshot_points) in [(9, false), (9, true), (11, false), (11, true), (7, false)] {
-            let (mut scene, dir) = prepare().await;
-            let file = scene.fs.lookup(scene.fs.root(), b"a").await.unwrap().ino;
-            scene.write(file, 0..2, 2).await.unwrap();
-            scene.restore(SnapshotPoint(1), POINTS_BACK, "first").await;
-            if snapshot_points {
-                scene.take_snapshot().await;
+    planted::require_found(
+        &[Bug::OverwriteIgnoresReturn, Bug::FreeIgnoresReturn],
+        async || {
+            // A write, a truncation and a removal, before and after a further snapshot.
+            for (operation, snapshot_points) in
+                [(9, false), (9, true), (11, false), (11, true), (7, false)]
+            {
+                let (mut scene, dir) = prepare().await;
+                let file = scene.fs.lookup(scene.fs.root(), b"a").await.unwrap().ino;
+                scene.write(file, 0..2, 2).await.unwrap();
+                scene.restore(SnapshotPoint(1), POINTS_BACK, "first").await;
+                if snapshot_points {
+                    scene.take_snapshot().await;
+                }
+                let run =
+                    async |scene: &Scene| perform(&scene.fs, dir, operation, 3).await.unwrap();
+                check_crashes(&mut scene, &format!("{operation}, {snapshot_points}"), run).await;
             }
-            let run = async |scene: &Scene| perform(&scene.fs, dir, operation, 3).await.unwrap();
-            check_crashes(&mut scene, &format!("{operation}, {snapshot_points}"), run).await;
-        }
-    });
+        },
+    );
 }
 
 #[tokio::test]
@@ -256,13 +370,22 @@ async fn overwritten_files_return_without_lasting_space() {
     let mut scene = Scene::new(&[2000]).await;
     let files = [scene.file("a", 400).await, scene.file("b", 400).await];
     let snapshot = scene.take_snapshot().await;
-    for (file, block) in files.iter().flat_map(|file| (0..400).step_by(20).map(move |block| (file, block))) {
+    for (file, block) in files
+        .iter()
+        .flat_map(|file| (0..400).step_by(20).map(move |block| (file, block)))
+    {
         scene.write(*file, block..block + 20, 7).await.unwrap();
     }
     assert!(scene.restore(snapshot, POINTS_BACK, "").await < 10);
     scene.verify("").await;
     // A second restore finds nothing to do.
-    assert_eq!(scene.plan(snapshot, &Scope::default(), POINTS_BACK).await.counts, Counts::default());
+    assert_eq!(
+        scene
+            .plan(snapshot, &Scope::default(), POINTS_BACK)
+            .await
+            .counts,
+        Counts::default()
+    );
     scene.end("").await;
 }
 
@@ -278,8 +401,21 @@ async fn overwritten_files_return_without_free_space() {
     while scene.write(files[spoiled], 0..4, 7).await.is_ok() {
         spoiled += 1;
     }
-    let plan = scene.plan(snapshot, &Scope::default(), Means { keeps_present: false, ..POINTS_BACK }).await;
-    assert!(plan.counts.modified >= spoiled as u64 && plan.counts.blocks < 4, "{:?} for {spoiled} files", plan.counts);
+    let plan = scene
+        .plan(
+            snapshot,
+            &Scope::default(),
+            Means {
+                keeps_present: false,
+                ..POINTS_BACK
+            },
+        )
+        .await;
+    assert!(
+        plan.counts.modified >= spoiled as u64 && plan.counts.blocks < 4,
+        "{:?} for {spoiled} files",
+        plan.counts
+    );
     assert_eq!(scene.apply(&plan).await.failures, []);
     scene.require_as_in(snapshot, "").await;
     scene.verify("").await;
@@ -305,7 +441,10 @@ async fn the_plan_counts_copies() {
     scene.file("a", 400).await;
     let snapshot = scene.take_snapshot().await;
     scene.fs.unlink(&ROOT, scene.fs.root(), b"a").await.unwrap();
-    let Counts { added, blocks, .. } = scene.plan(snapshot, &Scope::default(), Means::default()).await.counts;
+    let Counts { added, blocks, .. } = scene
+        .plan(snapshot, &Scope::default(), Means::default())
+        .await
+        .counts;
     assert!(added == 1 && (401..410).contains(&blocks), "{blocks}");
 }
 
@@ -313,26 +452,52 @@ async fn the_plan_counts_copies() {
 async fn files_outside_the_scope_stay() {
     let mut scene = Scene::new(&[500]).await;
     let (root, dir) = (scene.fs.root(), scene.dir(scene.fs.root(), "dir").await);
-    let (moved, inner) = (scene.file_in(dir, "moved", 2).await, scene.dir(dir, "inner").await);
+    let (moved, inner) = (
+        scene.file_in(dir, "moved", 2).await,
+        scene.dir(dir, "inner").await,
+    );
     scene.file_in(inner, "f", 1).await;
     let guarded = scene.file("guarded", 1).await;
     let snapshot = scene.take_snapshot().await;
     for name in [&b"moved"[..], b"inner"] {
-        scene.fs.rename(&ROOT, dir, name, root, name, RenameFlags::NoReplace).await.unwrap();
+        scene
+            .fs
+            .rename(&ROOT, dir, name, root, name, RenameFlags::NoReplace)
+            .await
+            .unwrap();
     }
     scene.write(moved, 0..1, 9).await.unwrap();
     scene.fs.link(guarded, dir, b"link").await.unwrap();
-    let immutable = Flags { is_immutable: true, is_append_only: false };
+    let immutable = Flags {
+        is_immutable: true,
+        is_append_only: false,
+    };
     for ino in [guarded, dir] {
         scene.fs.set_flags(ino, immutable).await.unwrap();
     }
     let plan = scene.plan(snapshot, &scope("dir"), POINTS_BACK).await;
     assert_eq!(scene.apply(&plan).await.failures, []);
-    let wanted = ["", "/dir", "/dir/inner", "/dir/inner/f", "/dir/moved", "/guarded", "/inner", "/inner/f", "/moved"];
+    let wanted = [
+        "",
+        "/dir",
+        "/dir/inner",
+        "/dir/inner/f",
+        "/dir/moved",
+        "/guarded",
+        "/inner",
+        "/inner/f",
+        "/moved",
+    ];
     assert_eq!(scene.paths().await, wanted);
     let listing = Listing::of(&scene.fs).await.unwrap().0;
-    assert_eq!((listing["/moved"].1[0], &listing["/dir/moved"].1), (9, &scene.expected[&snapshot].0["/dir/moved"].1));
-    assert_eq!([scene.fs.flags(guarded).await, scene.fs.flags(dir).await], [Ok(immutable), Ok(Flags::default())]);
+    assert_eq!(
+        (listing["/moved"].1[0], &listing["/dir/moved"].1),
+        (9, &scene.expected[&snapshot].0["/dir/moved"].1)
+    );
+    assert_eq!(
+        [scene.fs.flags(guarded).await, scene.fs.flags(dir).await],
+        [Ok(immutable), Ok(Flags::default())]
+    );
 }
 
 #[tokio::test]
@@ -342,7 +507,16 @@ async fn a_dead_directory_gets_a_new_inode() {
     let file = scene.file_in(home, "f", 100).await;
     let snapshot = scene.take_snapshot().await;
     scene.remove_tree(root, "home").await;
-    scene.restore(snapshot, Means { dead: [home].into(), ..POINTS_BACK }, "").await;
+    scene
+        .restore(
+            snapshot,
+            Means {
+                dead: [home].into(),
+                ..POINTS_BACK
+            },
+            "",
+        )
+        .await;
     let new = scene.fs.lookup(root, b"home").await.unwrap().ino;
     assert!(new != home && scene.fs.lookup(new, b"f").await.unwrap().ino == file);
 }
@@ -358,9 +532,24 @@ async fn a_failed_restore_keeps_the_present_file() {
         scene.fs.unlink(&ROOT, root, name.as_bytes()).await.unwrap();
     }
     let newer = scene.file("large", 1).await;
-    scene.fs.allocate(scene.file("junk", 1).await, Allocate::Reserve, 0, 1 << 16, true).await.unwrap();
-    let plan = scene.plan(snapshot, &Scope::default(), Means::default()).await;
-    assert_eq!(scene.apply(&plan).await.failures, [(Path("large".into()), FsError::NoSpace)]);
+    scene
+        .fs
+        .allocate(
+            scene.file("junk", 1).await,
+            Allocate::Reserve,
+            0,
+            1 << 16,
+            true,
+        )
+        .await
+        .unwrap();
+    let plan = scene
+        .plan(snapshot, &Scope::default(), Means::default())
+        .await;
+    assert_eq!(
+        scene.apply(&plan).await.failures,
+        [(Path("large".into()), FsError::NoSpace)]
+    );
     assert_eq!(scene.paths().await, ["", "/large", "/small"]);
     assert_eq!(scene.fs.lookup(root, b"large").await.unwrap().ino, newer);
     scene.end("").await;
@@ -378,6 +567,12 @@ async fn names_after_the_plan_stay() {
     scene.file("a", 2).await;
     scene.file_in(newer, "unsaved", 1).await;
     let failures = scene.apply(&plan).await.failures;
-    assert_eq!(failures, [(Path("a".into()), FsError::Exists), (Path("newer".into()), FsError::NotEmpty)]);
+    assert_eq!(
+        failures,
+        [
+            (Path("a".into()), FsError::Exists),
+            (Path("newer".into()), FsError::NotEmpty)
+        ]
+    );
     assert_eq!(scene.paths().await, ["", "/a", "/newer", "/newer/unsaved"]);
 }

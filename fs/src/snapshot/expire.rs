@@ -4,7 +4,8 @@
 //! - A block is freed after the removal of its record.
 //! - A block that the live file uses is never freed, whatever a record says.
 //! - A removed inode is freed once no snapshot sees it, and its history is empty.
-//! - Orphans belong to the collector, unless space lacks. A program may wait for its daemon with such a file open.
+//! - Orphans belong to the collector, unless space lacks. A program may wait for its daemon with
+//!   such a file open.
 
 use super::{REQUEST_INODES, preloaded};
 use crate::error::Result;
@@ -28,14 +29,18 @@ const SHORT: u64 = 20;
 
 /// The inodes that have a history or are removed, according to some tags.
 pub(super) fn with_past<'a>(tagged: impl IntoIterator<Item = &'a (BlockNo, Tag)>) -> BTreeSet<Ino> {
-    let past = tagged.into_iter().filter(|(_, tag)| matches!(tag.kind, Kind::History | Kind::Removed));
+    let past = tagged
+        .into_iter()
+        .filter(|(_, tag)| matches!(tag.kind, Kind::History | Kind::Removed));
     past.map(|(_, tag)| Ino(tag.owner)).collect()
 }
 
 /// Whether a removed inode can go, apart from its history.
 fn is_unseen(age: Age, snapshots: &Snapshots) -> bool {
     let is_known = |until| until <= snapshots.made || planted::is(Bug::OldView);
-    age.until.is_some_and(|until| is_known(until) && snapshots.first_in(age.born.next()..=until).is_none())
+    age.until.is_some_and(|until| {
+        is_known(until) && snapshots.first_in(age.born.next()..=until).is_none()
+    })
 }
 
 /// A lack of space may have kept a removal or a truncation from its end.
@@ -43,41 +48,76 @@ fn is_unfinished(inode: &Inode) -> bool {
     inode.age.until.is_none() && (inode.is_orphan() || inode.flags & RESIDUE != 0)
 }
 
-async fn has_work(source: Source<'_>, ino: Ino, snapshots: &Snapshots, finishes: bool) -> Result<bool> {
+async fn has_work(
+    source: Source<'_>,
+    ino: Ino,
+    snapshots: &Snapshots,
+    finishes: bool,
+) -> Result<bool> {
     let inode = load_even_removed(source, ino).await?;
     let (mut needed, mut unneeded) = (0, 0);
     if let Some(history) = History::of(source, &inode).await? {
-        let mut count = |record: Record| *(if record.is_needed(snapshots) { &mut needed } else { &mut unneeded }) += 1;
+        let mut count = |record: Record| {
+            *(if record.is_needed(snapshots) {
+                &mut needed
+            } else {
+                &mut unneeded
+            }) += 1
+        };
         history.visit(source, 0..u64::MAX, &mut count).await?;
     }
     let is_surplus = unneeded > 0 || needed == 0 && inode.age.history.is_some();
     Ok(is_surplus || is_unseen(inode.age, snapshots) || finishes && is_unfinished(&inode))
 }
 
-/// Whether the inode itself points to blocks that a record calls its own. Only damage or a reverted copy causes that.
+/// Whether the inode itself points to blocks that a record calls its own. Only damage or a reverted
+/// copy causes that.
 async fn is_in_use(source: Source<'_>, inode: &Inode, record: &Record) -> Result<bool> {
     Ok(match record.kind {
         _ if record.place != Place::Stays || inode.root().is_err() => false,
         Kind::Data if inode.kind() == FileKind::File => {
-            let runs = extent::map(source, inode, record.offset, record.offset.saturating_add(record.blocks.len.into())).await?;
-            runs.iter().any(|run| run.start < record.blocks.end() && record.blocks.start < run.extent().end())
+            let runs = extent::map(
+                source,
+                inode,
+                record.offset,
+                record.offset.saturating_add(record.blocks.len.into()),
+            )
+            .await?;
+            runs.iter().any(|run| {
+                run.start < record.blocks.end() && record.blocks.start < run.extent().end()
+            })
         }
-        Kind::Directory | Kind::Extents => btree::path(source, inode, record.offset).await?.contains(&record.blocks.start),
+        Kind::Directory | Kind::Extents => btree::path(source, inode, record.offset)
+            .await?
+            .contains(&record.blocks.start),
         _ => false,
     })
 }
 
 impl FileSystem {
-    /// Frees the blocks of the snapshots that were deleted, from the one with this counter on. Returns the number of damaged inodes
-    /// that it has skipped. The caller tells whether all nodes are up, because only those report their open files.
-    pub fn expire<'a>(&'a self, counter: u64, are_all_up: bool, progress: Progress<'a>) -> BoxFuture<'a, Result<u64>> {
+    /// Frees the blocks of the snapshots that were deleted, from the one with this counter on.
+    /// Returns the number of damaged inodes that it has skipped. The caller tells whether all nodes
+    /// are up, because only those report their open files.
+    pub fn expire<'a>(
+        &'a self,
+        counter: u64,
+        are_all_up: bool,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let finishes = are_all_up && self.disk().usage().await.map(|usage| usage.free < usage.blocks / SHORT)?;
+            let finishes = are_all_up
+                && self
+                    .disk()
+                    .usage()
+                    .await
+                    .map(|usage| usage.free < usage.blocks / SHORT)?;
             let (mut changed, mut skipped) = (Changed::after(self.disk(), counter), 0);
             // The nodes of a large history lie in many batches, and each visit reads all of them.
             let (life, mut large) = (self.disk().life(), BTreeSet::new());
             while let Some(mut batch) = changed.next(self.disk()).await? {
-                batch.retain(|(_, tag)| tag.kind != Kind::History || tag.offset == 0 || large.insert(tag.owner));
+                batch.retain(|(_, tag)| {
+                    tag.kind != Kind::History || tag.offset == 0 || large.insert(tag.owner)
+                });
                 let (done, total) = changed.progress();
                 for some in batch.chunks(4 * REQUEST_INODES) {
                     progress("freeing blocks", done, total);
@@ -86,25 +126,48 @@ impl FileSystem {
             }
             // An earlier loss of a program is no reason to sweep again.
             let _ = self.disk().flush_quietly(&[FlushTarget::All]).await;
-            if self.disk().life() == life { Ok(skipped) } else { Err(sld::DiskError::Lost.into()) }
+            if self.disk().life() == life {
+                Ok(skipped)
+            } else {
+                Err(sld::DiskError::Lost.into())
+            }
         })
     }
 
-    /// The same for the removed inodes among some blocks, and for the histories whose roots are there.
+    /// The same for the removed inodes among some blocks, and for the histories whose roots are
+    /// there.
     pub(crate) async fn expire_among(&self, tagged: &[(BlockNo, Tag)]) -> Result<u64> {
-        self.expire_inodes(with_past(tagged.iter().filter(|(_, tag)| tag.offset == 0)), false).await
+        self.expire_inodes(
+            with_past(tagged.iter().filter(|(_, tag)| tag.offset == 0)),
+            false,
+        )
+        .await
     }
 
     async fn expire_inodes(&self, inodes: BTreeSet<Ino>, finishes: bool) -> Result<u64> {
         let mut report = GcReport::default();
         for some in Vec::from_iter(inodes).chunks(REQUEST_INODES) {
-            let (stored, snapshots, mut due) = (preloaded(self.shared_disk(), some).await, self.disk().snapshots(), Vec::new());
+            let (stored, snapshots, mut due) = (
+                preloaded(self.shared_disk(), some).await,
+                self.disk().snapshots(),
+                Vec::new(),
+            );
             for ino in some {
-                due.extend((has_work(Source::disk(&stored), *ino, &snapshots, finishes).await != Ok(false)).then_some(*ino));
+                due.extend(
+                    (has_work(Source::disk(&stored), *ino, &snapshots, finishes).await
+                        != Ok(false))
+                    .then_some(*ino),
+                );
             }
-            self.disk().ask_ahead(&Vec::from_iter(due.iter().map(|ino| (ino.object(), Mode::Exclusive))));
+            self.disk().ask_ahead(&Vec::from_iter(
+                due.iter().map(|ino| (ino.object(), Mode::Exclusive)),
+            ));
             for ino in due {
-                skip_in_doubt(ino, Box::pin(self.expire_inode(ino, finishes)).await, &mut report)?;
+                skip_in_doubt(
+                    ino,
+                    Box::pin(self.expire_inode(ino, finishes)).await,
+                    &mut report,
+                )?;
             }
         }
         Ok(report.skipped)
@@ -113,9 +176,15 @@ impl FileSystem {
     async fn expire_inode(&self, ino: Ino, finishes: bool) -> Result<()> {
         let mut from = 0;
         let inode = loop {
-            let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+            let mut work = self
+                .begin_for(
+                    Duty::Bare,
+                    &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+                )
+                .await?;
             let mut inode = load_even_removed(work.tx.source(), ino).await?;
-            let next = expire_portion(&mut work.tx, &mut inode, from, &self.disk().snapshots()).await?;
+            let next =
+                expire_portion(&mut work.tx, &mut inode, from, &self.disk().snapshots()).await?;
             work.commit_expendable().await?;
             match next {
                 Some(next) => from = next,
@@ -130,15 +199,34 @@ impl FileSystem {
     }
 }
 
-/// Removes some of an inode's unneeded records from a key on. Returns the next key, or `None` at the end.
-async fn expire_portion(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, snapshots: &Snapshots) -> Result<Option<u64>> {
+/// Removes some of an inode's unneeded records from a key on. Returns the next key, or `None` at
+/// the end.
+async fn expire_portion(
+    tx: &mut Transaction<'_>,
+    inode: &mut Inode,
+    from: u64,
+    snapshots: &Snapshots,
+) -> Result<Option<u64>> {
     let object = inode.object();
     if let Some(mut history) = History::of(tx.source(), inode).await? {
-        let (records, mut frees) = (history.records(tx.source(), from, PORTION).await?, Vec::new());
-        for (key, record) in records.iter().filter(|(_, record)| !record.is_needed(snapshots)) {
+        let (records, mut frees) = (
+            history.records(tx.source(), from, PORTION).await?,
+            Vec::new(),
+        );
+        for (key, record) in records
+            .iter()
+            .filter(|(_, record)| !record.is_needed(snapshots))
+        {
             let is_own = damage(is_in_use(tx.source(), inode, record).await)? == Ok(false);
-            let gone = btree::remove(tx, &mut history, *key, &[]).await?.filter(|_| !planted::is(Bug::FreeBeforeUnrecord));
-            frees.extend(record.owned(inode.ino).filter(|_| is_own).map(|(blocks, _)| (blocks, gone)));
+            let gone = btree::remove(tx, &mut history, *key, &[])
+                .await?
+                .filter(|_| !planted::is(Bug::FreeBeforeUnrecord));
+            frees.extend(
+                record
+                    .owned(inode.ino)
+                    .filter(|_| is_own)
+                    .map(|(blocks, _)| (blocks, gone)),
+            );
         }
         // The frees come last, so that the writes of one leaf merge.
         for (blocks, gone) in frees {
@@ -157,7 +245,9 @@ async fn expire_portion(tx: &mut Transaction<'_>, inode: &mut Inode, from: u64, 
     }
     if is_unseen(inode.age, snapshots) {
         // The collector finds the blocks of a damaged inode.
-        let owned = damage(owned_blocks(tx.source(), inode).await)?.unwrap_or_default().unwrap_or_default();
+        let owned = damage(owned_blocks(tx.source(), inode).await)?
+            .unwrap_or_default()
+            .unwrap_or_default();
         let freed = tx.free(object, inode.ino.block(), &[]);
         tx.free_after(object, owned, freed);
     }

@@ -1,4 +1,5 @@
-//! Sums the blocks that only snapshots hold. It reads without tokens, so running changes make the sums approximate.
+//! Sums the blocks that only snapshots hold. It reads without tokens, so running changes make the
+//! sums approximate.
 
 use super::expire::with_past;
 use super::{REQUEST_INODES, preloaded};
@@ -25,10 +26,18 @@ impl Held {
     /// The number of blocks that the deletion of some snapshots would free.
     pub fn freed_by(&self, deleted: &VecSet<SnapshotPoint>, snapshots: &Snapshots) -> u64 {
         let is_freed = |(first, last): (SnapshotPoint, SnapshotPoint)| {
-            let mut holders = snapshots.shown().map(|held| held.number).filter(|held| (first..=last).contains(held)).peekable();
+            let mut holders = snapshots
+                .shown()
+                .map(|held| held.number)
+                .filter(|held| (first..=last).contains(held))
+                .peekable();
             holders.peek().is_some() && holders.all(|holder| deleted.contains(&holder))
         };
-        self.0.iter().filter(|(range, _)| is_freed(**range)).map(|(_, blocks)| blocks).sum()
+        self.0
+            .iter()
+            .filter(|(range, _)| is_freed(**range))
+            .map(|(_, blocks)| blocks)
+            .sum()
     }
 
     async fn add_inode(&mut self, source: Source<'_>, ino: Ino) -> Result<()> {
@@ -36,12 +45,26 @@ impl Held {
         let first = inode.age.born.next();
         if let Some(until) = inode.age.until {
             // A crash may have left its count wrong, and no collector corrects that any more.
-            self.add(first, until, owned_blocks(source, &inode).await?.map_or(inode.blocks, |owned| owned.len() as u64) + 1);
+            self.add(
+                first,
+                until,
+                owned_blocks(source, &inode)
+                    .await?
+                    .map_or(inode.blocks, |owned| owned.len() as u64)
+                    + 1,
+            );
         }
-        let (Some(history), mut last) = (History::of(source, &inode).await?, inode.age.since) else { return Ok(()) };
+        let (Some(history), mut last) = (History::of(source, &inode).await?, inode.age.since)
+        else {
+            return Ok(());
+        };
         let mut add = |record: Record| {
             last = last.max(record.last);
-            self.add(record.first, record.last, record.owned(ino).map_or(0, |(blocks, _)| blocks.len.into()));
+            self.add(
+                record.first,
+                record.last,
+                record.owned(ino).map_or(0, |(blocks, _)| blocks.len.into()),
+            );
         };
         history.visit(source, 0..u64::MAX, &mut add).await?;
         self.add(first, last, history.nodes(source).await?.len() as u64);
@@ -53,17 +76,30 @@ impl FileSystem {
     /// Finds out what the snapshots hold.
     pub fn held<'a>(&'a self, progress: Progress<'a>) -> BoxFuture<'a, Result<Held>> {
         Box::pin(async move {
-            let Some(counter) = self.disk().snapshots().all.first().map(|oldest| oldest.counter) else {
+            let Some(counter) = self
+                .disk()
+                .snapshots()
+                .all
+                .first()
+                .map(|oldest| oldest.counter)
+            else {
                 return Ok(Held::default());
             };
-            let (mut changed, mut inodes, mut held) = (Changed::after(self.disk(), counter), BTreeSet::new(), Held::default());
+            let (mut changed, mut inodes, mut held) = (
+                Changed::after(self.disk(), counter),
+                BTreeSet::new(),
+                Held::default(),
+            );
             while let Some(batch) = changed.next(self.disk()).await? {
                 let (done, total) = changed.progress();
                 progress("searching for changes", done, total);
                 inodes.extend(with_past(&batch));
             }
             let inodes = Vec::from_iter(inodes);
-            for (done, some) in (0..).step_by(REQUEST_INODES).zip(inodes.chunks(REQUEST_INODES)) {
+            for (done, some) in (0..)
+                .step_by(REQUEST_INODES)
+                .zip(inodes.chunks(REQUEST_INODES))
+            {
                 progress("counting blocks", done, inodes.len() as u64);
                 let stored = preloaded(self.shared_disk(), some).await;
                 for ino in some {

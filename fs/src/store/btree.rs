@@ -1,25 +1,30 @@
-//! The B+tree of directories, extents and histories: `u64` keys, short values, and a root that its [`Host`] keeps.
+//! The B+tree of directories, extents and histories: `u64` keys, short values, and a root that its
+//! [`Host`] keeps.
 //!
 //! Invariants:
-//! - A leaf's newest version is never durable before the path that leads to it. So a write that must come after an entry
-//!   only needs to come after the entry's leaf. To ensure this, each structural change writes the changed nodes once more,
-//!   after the pointers to them.
-//! - A split becomes durable in this order: the new right node, the parent's pointer, the trimmed left node. Readers ignore a
-//!   node's keys outside the range that its parent gives it.
-//! - When entries move, their new node comes after the one that held them. So whatever had to be durable before an entry still is.
-//! - A node's block is freed after nothing durable points to it. The range of a removed node goes to its right sibling, or
-//!   to the left one if the node was its parent's last. Stale entries in the left sibling, and in the nodes at its right
-//!   edge, are trimmed first.
-//! - `aux` never shrinks for any key. Before a node is unlinked, its `aux` goes to the root, and the root's `aux` counts
-//!   for all nodes.
+//! - A leaf's newest version is never durable before the path that leads to it. So a write that
+//!   must come after an entry only needs to come after the entry's leaf. To ensure this, each
+//!   structural change writes the changed nodes once more, after the pointers to them.
+//! - A split becomes durable in this order: the new right node, the parent's pointer, the trimmed
+//!   left node. Readers ignore a node's keys outside the range that its parent gives it.
+//! - When entries move, their new node comes after the one that held them. So whatever had to be
+//!   durable before an entry still is.
+//! - A node's block is freed after nothing durable points to it. The range of a removed node goes
+//!   to its right sibling, or to the left one if the node was its parent's last. Stale entries in
+//!   the left sibling, and in the nodes at its right edge, are trimmed first.
+//! - `aux` never shrinks for any key. Before a node is unlinked, its `aux` goes to the root, and
+//!   the root's `aux` counts for all nodes.
 //!
-//! Excludes: the meaning of keys and values; tokens (the caller holds the inode's, exclusively for changes).
+//! Excludes: the meaning of keys and values; tokens (the caller holds the inode's, exclusively for
+//! changes).
 
 mod node;
 
 pub use node::{Node, VALUE_MAX};
 
-use super::format::{BODY_LEN, NODE_AT, NODE_LEN, check_header, get_u64, magic, put_header, put_u64};
+use super::format::{
+    BODY_LEN, NODE_AT, NODE_LEN, check_header, get_u64, magic, put_header, put_u64,
+};
 use super::inode::Ino;
 use super::transaction::{Source, Transaction};
 use crate::error::{FsError, Result};
@@ -27,7 +32,8 @@ use bytes::Bytes;
 use cluster::{BLOCK_SIZE, BlockNo};
 use sld::{After, Kind, ObjectId, Tag, Write, WriteId};
 
-/// Maximum number of levels to follow. More levels mean a cycle of damaged pointers: 4 already hold 10⁸ extents.
+/// Maximum number of levels to follow. More levels mean a cycle of damaged pointers: 4 already hold
+/// 10⁸ extents.
 const LEVELS_MAX: usize = 12;
 
 /// Maximum number of nodes in a tree. More nodes mean damaged pointers.
@@ -52,8 +58,15 @@ struct Step {
 impl Step {
     /// The slot and the range of the child that covers a key.
     fn child_for(&self, key: u64) -> (usize, u64, Option<u64>) {
-        let index = self.node.search(key).unwrap_or_else(|i| i.saturating_sub(1));
-        let low = if index == 0 { self.low } else { self.node.key(index) };
+        let index = self
+            .node
+            .search(key)
+            .unwrap_or_else(|i| i.saturating_sub(1));
+        let low = if index == 0 {
+            self.low
+        } else {
+            self.node.key(index)
+        };
         let next = (index + 1 < self.node.len()).then(|| self.node.key(index + 1));
         let high = match (next, self.high) {
             (Some(a), Some(b)) => Some(a.min(b)),
@@ -107,7 +120,12 @@ impl Host {
 
     pub(crate) fn node_tag(&self, low: u64) -> Tag {
         let (ino, generation) = self.owner();
-        Tag { kind: self.node_kind(), owner: ino.0, offset: low, birth: generation as u32 }
+        Tag {
+            kind: self.node_kind(),
+            owner: ino.0,
+            offset: low,
+            birth: generation as u32,
+        }
     }
 }
 
@@ -118,15 +136,25 @@ impl Host {
 pub fn decode_block(bytes: &Bytes, block: BlockNo, host: &Host) -> Result<Node> {
     check_header(bytes, magic::TREE, block)?;
     if (Ino(get_u64(bytes, 16)), get_u64(bytes, 24)) != host.owner() {
-        return Err(FsError::corrupt(block, "the tree node belongs to another inode"));
+        return Err(FsError::corrupt(
+            block,
+            "the tree node belongs to another inode",
+        ));
     }
-    let len = if block == host.home() { BODY_LEN } else { NODE_LEN };
-    Node::decode(bytes.slice(NODE_AT..NODE_AT + len)).ok_or(FsError::corrupt(block, "the tree node is damaged"))
+    let len = if block == host.home() {
+        BODY_LEN
+    } else {
+        NODE_LEN
+    };
+    Node::decode(bytes.slice(NODE_AT..NODE_AT + len))
+        .ok_or(FsError::corrupt(block, "the tree node is damaged"))
 }
 
 /// The generation of the inode that a block of a tree belongs to.
 pub(crate) fn generation_of(bytes: &[u8], block: BlockNo) -> Option<u64> {
-    check_header(bytes, magic::TREE, block).ok().map(|_| get_u64(bytes, 24))
+    check_header(bytes, magic::TREE, block)
+        .ok()
+        .map(|_| get_u64(bytes, 24))
 }
 
 pub(super) fn encode_block(node: &Node, block: BlockNo, host: &Host, low: u64) -> Bytes {
@@ -140,7 +168,10 @@ pub(super) fn encode_block(node: &Node, block: BlockNo, host: &Host, low: u64) -
 }
 
 fn child_of(node: &Node, index: usize, at: BlockNo) -> Result<BlockNo> {
-    let value = node.value(index).filter(|v| v.len() == POINTER_LEN).ok_or(FsError::corrupt(at, "damaged pointer in a tree"))?;
+    let value = node
+        .value(index)
+        .filter(|v| v.len() == POINTER_LEN)
+        .ok_or(FsError::corrupt(at, "damaged pointer in a tree"))?;
     Ok(BlockNo::unpack(get_u64(&value, 0)))
 }
 
@@ -151,8 +182,19 @@ async fn descend(source: Source<'_>, host: &Host, key: u64) -> Result<Vec<Step>>
 }
 
 /// Follows the path to a key. After an error, `path` has the nodes that were readable.
-async fn descend_into(source: Source<'_>, host: &Host, key: u64, path: &mut Vec<Step>) -> Result<()> {
-    path.push(Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None });
+async fn descend_into(
+    source: Source<'_>,
+    host: &Host,
+    key: u64,
+    path: &mut Vec<Step>,
+) -> Result<()> {
+    path.push(Step {
+        block: None,
+        node: host.root()?.clone(),
+        index: 0,
+        low: 0,
+        high: None,
+    });
     loop {
         let last = &path[path.len() - 1];
         let at = last.block.unwrap_or(host.home());
@@ -161,7 +203,10 @@ async fn descend_into(source: Source<'_>, host: &Host, key: u64, path: &mut Vec<
             return Ok(());
         }
         if path.len() > LEVELS_MAX || last.node.is_empty() {
-            return Err(FsError::corrupt(at, "the tree's inner nodes are inconsistent"));
+            return Err(FsError::corrupt(
+                at,
+                "the tree's inner nodes are inconsistent",
+            ));
         }
         let (index, low, high) = last.child_for(key);
         let block = child_of(&last.node, index, at)?;
@@ -172,7 +217,13 @@ async fn descend_into(source: Source<'_>, host: &Host, key: u64, path: &mut Vec<
         if let Some(high) = high {
             node.truncate(high);
         }
-        path.push(Step { block: Some(block), node, index, low, high });
+        path.push(Step {
+            block: Some(block),
+            node,
+            index,
+            low,
+            high,
+        });
     }
 }
 
@@ -180,7 +231,12 @@ async fn descend_into(source: Source<'_>, host: &Host, key: u64, path: &mut Vec<
 pub(crate) async fn leaf(source: Source<'_>, host: &Host, key: u64) -> Result<Leaf> {
     let mut path = descend(source, host, key).await?;
     let step = path.pop().ok_or(FsError::corrupt(host.home(), "no root"))?;
-    Ok(Leaf { block: step.block.unwrap_or(host.home()), node: step.node, low: step.low, high: step.high })
+    Ok(Leaf {
+        block: step.block.unwrap_or(host.home()),
+        node: step.node,
+        low: step.low,
+        high: step.high,
+    })
 }
 
 /// One step of a walk over all leaves of a tree that may be damaged.
@@ -193,15 +249,27 @@ pub(crate) struct Visit {
     pub(crate) next: Option<u64>,
 }
 
-/// Visits the leaf that covers a key. If a node on its path is damaged, the walk continues after that node's range.
+/// Visits the leaf that covers a key. If a node on its path is damaged, the walk continues after
+/// that node's range.
 pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
     let mut path = Vec::new();
     let mut found = descend_into(source, host, key, &mut path).await;
     let entered = || path.iter().filter(|step| step.low == key);
-    if let Some(step) = entered().find(|step| (1..step.node.len()).any(|at| step.node.key(at - 1) >= step.node.key(at))) {
-        found = Err(FsError::corrupt(step.block.unwrap_or(host.home()), "keys out of order"));
+    if let Some(step) = entered()
+        .find(|step| (1..step.node.len()).any(|at| step.node.key(at - 1) >= step.node.key(at)))
+    {
+        found = Err(FsError::corrupt(
+            step.block.unwrap_or(host.home()),
+            "keys out of order",
+        ));
     }
-    let next = path.last().and_then(|last| if last.node.level() == 0 { last.high } else { last.child_for(key).2 });
+    let next = path.last().and_then(|last| {
+        if last.node.level() == 0 {
+            last.high
+        } else {
+            last.child_for(key).2
+        }
+    });
     Visit {
         entered: entered().filter_map(|step| step.block).collect(),
         leaf: found.map(|()| path[path.len() - 1].node.clone()),
@@ -212,17 +280,29 @@ pub(crate) async fn visit(source: Source<'_>, host: &Host, key: u64) -> Visit {
 /// The value of a key.
 pub(crate) async fn get(source: Source<'_>, host: &Host, key: u64) -> Result<Option<Bytes>> {
     let leaf = leaf(source, host, key).await?;
-    let Ok(index) = leaf.node.search(key) else { return Ok(None) };
-    leaf.node.value(index).map(Some).ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))
+    let Ok(index) = leaf.node.search(key) else {
+        return Ok(None);
+    };
+    leaf.node
+        .value(index)
+        .map(Some)
+        .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))
 }
 
 /// The entry with the greatest key that is at most `key`.
-pub(crate) async fn floor(source: Source<'_>, host: &Host, mut key: u64) -> Result<Option<(u64, Bytes)>> {
+pub(crate) async fn floor(
+    source: Source<'_>,
+    host: &Host,
+    mut key: u64,
+) -> Result<Option<(u64, Bytes)>> {
     loop {
         let leaf = leaf(source, host, key).await?;
         let index = leaf.node.search(key).map_or_else(|i| i, |i| i + 1);
         if index > 0 && leaf.node.key(index - 1) >= leaf.low {
-            let value = leaf.node.value(index - 1).ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?;
+            let value = leaf
+                .node
+                .value(index - 1)
+                .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?;
             return Ok(Some((leaf.node.key(index - 1), value)));
         }
         if leaf.low == 0 {
@@ -232,8 +312,14 @@ pub(crate) async fn floor(source: Source<'_>, host: &Host, mut key: u64) -> Resu
     }
 }
 
-/// Up to `max` entries with keys from `from` on, in order. Returns fewer only at the end of the tree.
-pub(crate) async fn range(source: Source<'_>, host: &Host, mut from: u64, max: usize) -> Result<Vec<(u64, Bytes)>> {
+/// Up to `max` entries with keys from `from` on, in order. Returns fewer only at the end of the
+/// tree.
+pub(crate) async fn range(
+    source: Source<'_>,
+    host: &Host,
+    mut from: u64,
+    max: usize,
+) -> Result<Vec<(u64, Bytes)>> {
     let mut found = Vec::new();
     loop {
         let leaf = leaf(source, host, from).await?;
@@ -243,7 +329,12 @@ pub(crate) async fn range(source: Source<'_>, host: &Host, mut from: u64, max: u
             if found.len() == max {
                 return Ok(found);
             }
-            found.push((key, leaf.node.value(index).ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?));
+            found.push((
+                key,
+                leaf.node
+                    .value(index)
+                    .ok_or(FsError::corrupt(leaf.block, "damaged slot in a tree"))?,
+            ));
         }
         match leaf.high {
             Some(high) if found.len() < max && high > from => from = high,
@@ -254,10 +345,15 @@ pub(crate) async fn range(source: Source<'_>, host: &Host, mut from: u64, max: u
 
 /// The blocks of the nodes on the path from the root to a key.
 pub(crate) async fn path(source: Source<'_>, host: &Host, key: u64) -> Result<Vec<BlockNo>> {
-    Ok(descend(source, host, key).await?.iter().filter_map(|step| step.block).collect())
+    Ok(descend(source, host, key)
+        .await?
+        .iter()
+        .filter_map(|step| step.block)
+        .collect())
 }
 
-/// All blocks of the tree except the root's, children before their parents. The walk stops soon after it has found `max` blocks.
+/// All blocks of the tree except the root's, children before their parents. The walk stops soon
+/// after it has found `max` blocks.
 pub(crate) async fn blocks(source: Source<'_>, host: &Host, max: usize) -> Result<Vec<BlockNo>> {
     let mut found = Vec::new();
     let mut pending = vec![(host.home(), host.root()?.clone())];
@@ -266,17 +362,22 @@ pub(crate) async fn blocks(source: Source<'_>, host: &Host, max: usize) -> Resul
             continue;
         }
         if found.len() > BLOCKS_MAX {
-            return Err(FsError::corrupt(at, "the tree exceeds the maximum number of nodes"));
+            return Err(FsError::corrupt(
+                at,
+                "the tree exceeds the maximum number of nodes",
+            ));
         }
         for index in 0..node.len() {
             let block = child_of(&node, index, at)?;
             found.push(block);
             if node.level() > 1 {
-                let mut child = decode_block(&source.read(host.object(), block).await?, block, host)?;
+                let mut child =
+                    decode_block(&source.read(host.object(), block).await?, block, host)?;
                 if child.level() + 1 != node.level() {
                     return Err(FsError::corrupt(block, "a tree node at the wrong level"));
                 }
-                // If a crash interrupted a split, pointers outside the range belong to the next node.
+                // If a crash interrupted a split, pointers outside the range belong to the next
+                // node.
                 if index + 1 < node.len() {
                     child.truncate(node.key(index + 1));
                 }
@@ -292,32 +393,66 @@ pub(crate) async fn blocks(source: Source<'_>, host: &Host, max: usize) -> Resul
 const MEND_MAX: usize = 32;
 
 /// Reads a child of an inner node. Returns `None` if the child is damaged.
-async fn readable(source: Source<'_>, host: &Host, parent: &Step, index: usize) -> Result<Option<Step>> {
+async fn readable(
+    source: Source<'_>,
+    host: &Host,
+    parent: &Step,
+    index: usize,
+) -> Result<Option<Step>> {
     let block = child_of(&parent.node, index, parent.block.unwrap_or(host.home()))?;
-    let low = if index == 0 { parent.low } else { parent.node.key(index) };
-    let high = if index + 1 < parent.node.len() { Some(parent.node.key(index + 1)) } else { parent.high };
-    match source.read(host.object(), block).await.and_then(|bytes| decode_block(&bytes, block, host)) {
+    let low = if index == 0 {
+        parent.low
+    } else {
+        parent.node.key(index)
+    };
+    let high = if index + 1 < parent.node.len() {
+        Some(parent.node.key(index + 1))
+    } else {
+        parent.high
+    };
+    match source
+        .read(host.object(), block)
+        .await
+        .and_then(|bytes| decode_block(&bytes, block, host))
+    {
         Ok(mut node) if node.level() + 1 == parent.node.level() => {
             if let Some(high) = high {
                 node.truncate(high);
             }
-            Ok(Some(Step { block: Some(block), node, index, low, high }))
+            Ok(Some(Step {
+                block: Some(block),
+                node,
+                index,
+                low,
+                high,
+            }))
         }
         Err(error) if !error.is_damage() || matches!(error, FsError::TooNew(_)) => Err(error),
         _ => Ok(None),
     }
 }
 
-/// Counts the damaged nodes of a tree, without those below them. Also returns the highest `aux` of the others.
+/// Counts the damaged nodes of a tree, without those below them. Also returns the highest `aux` of
+/// the others.
 ///
 /// # Errors
 /// Those of the disk; `Corrupt` if a pointer makes no sense.
 pub(crate) async fn damaged(source: Source<'_>, host: &Host) -> Result<(usize, u64)> {
     let (mut count, mut aux) = (0, 0);
-    let mut pending = vec![Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None }];
+    let mut pending = vec![Step {
+        block: None,
+        node: host.root()?.clone(),
+        index: 0,
+        low: 0,
+        high: None,
+    }];
     while let Some(step) = pending.pop() {
         aux = aux.max(step.node.aux());
-        for index in 0..if step.node.level() == 0 { 0 } else { step.node.len() } {
+        for index in 0..if step.node.level() == 0 {
+            0
+        } else {
+            step.node.len()
+        } {
             match readable(source, host, &step, index).await? {
                 Some(child) => pending.push(child),
                 None => count += 1,
@@ -327,24 +462,39 @@ pub(crate) async fn damaged(source: Source<'_>, host: &Host) -> Result<(usize, u
     Ok((count, aux))
 }
 
-/// Replaces damaged nodes by empty ones in new blocks, after `after`. The collector frees the old blocks if they belong to the
-/// inode. The caller must have raised the root's `aux` above those that are lost. Returns the number of replaced nodes; 0 if
-/// none is left.
+/// Replaces damaged nodes by empty ones in new blocks, after `after`. The collector frees the old
+/// blocks if they belong to the inode. The caller must have raised the root's `aux` above those
+/// that are lost. Returns the number of replaced nodes; 0 if none is left.
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write the host.
 pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After) -> Result<usize> {
     let mut count = 0;
-    let mut pending = vec![Step { block: None, node: host.root()?.clone(), index: 0, low: 0, high: None }];
+    let mut pending = vec![Step {
+        block: None,
+        node: host.root()?.clone(),
+        index: 0,
+        low: 0,
+        high: None,
+    }];
     while let Some(mut step) = pending.pop().filter(|_| count < MEND_MAX) {
         let (mut leaves, mut edges) = (Vec::new(), vec![after]);
-        for index in 0..if step.node.level() == 0 { 0 } else { step.node.len() } {
+        for index in 0..if step.node.level() == 0 {
+            0
+        } else {
+            step.node.len()
+        } {
             if let Some(child) = readable(tx.source(), host, &step, index).await? {
                 pending.push(child);
                 continue;
             }
-            let low = if index == 0 { step.low } else { step.node.key(index) };
-            let (top, leaf) = empty_subtree(tx, host, step.node.level() - 1, low, &mut edges).await?;
+            let low = if index == 0 {
+                step.low
+            } else {
+                step.node.key(index)
+            };
+            let (top, leaf) =
+                empty_subtree(tx, host, step.node.level() - 1, low, &mut edges).await?;
             host.count_nodes(-1);
             let key = step.node.key(index);
             step.node.remove(key);
@@ -362,7 +512,8 @@ pub(crate) async fn mend(tx: &mut Transaction<'_>, host: &mut Host, after: After
     Ok(count)
 }
 
-/// Writes nodes of this level and all below it, with an empty leaf at the end. Returns the uppermost block and the leaf.
+/// Writes nodes of this level and all below it, with an empty leaf at the end. Returns the
+/// uppermost block and the leaf.
 async fn empty_subtree(
     tx: &mut Transaction<'_>,
     host: &mut Host,
@@ -373,19 +524,32 @@ async fn empty_subtree(
     let mut block = alloc_node(tx, host).await?;
     let mut node = Node::empty(0, NODE_LEN);
     node.set_aux(host.root()?.aux());
-    let leaf = Step { block: Some(block), node, index: 0, low, high: None };
+    let leaf = Step {
+        block: Some(block),
+        node,
+        index: 0,
+        low,
+        high: None,
+    };
     edges.push(After::Write(write_node(tx, host, &leaf, &[])));
     for level in 1..=level {
         let mut node = Node::empty(level, NODE_LEN);
         node.insert(low, &block.pack().to_le_bytes());
         block = alloc_node(tx, host).await?;
-        let inner = Step { block: Some(block), node, index: 0, low, high: None };
+        let inner = Step {
+            block: Some(block),
+            node,
+            index: 0,
+            low,
+            high: None,
+        };
         edges.push(After::Write(write_node(tx, host, &inner, edges)));
     }
     Ok((block, leaf))
 }
 
-/// Writes a node, after `after`. The root is written as part of the inode, other nodes to their own blocks.
+/// Writes a node, after `after`. The root is written as part of the inode, other nodes to their own
+/// blocks.
 fn write_node(tx: &mut Transaction<'_>, host: &mut Host, step: &Step, after: &[After]) -> WriteId {
     match step.block {
         None => {
@@ -394,7 +558,13 @@ fn write_node(tx: &mut Transaction<'_>, host: &mut Host, step: &Step, after: &[A
         }
         Some(block) => {
             let tag = host.node_tag(step.low);
-            tx.write(host.object(), block, encode_block(&step.node, block, host, step.low), tag, after)
+            tx.write(
+                host.object(),
+                block,
+                encode_block(&step.node, block, host, step.low),
+                tag,
+                after,
+            )
         }
     }
 }
@@ -405,11 +575,13 @@ async fn alloc_node(tx: &mut Transaction<'_>, host: &mut Host) -> Result<BlockNo
     Ok(extent.start)
 }
 
-/// Sets the value of a key, and raises `aux` of its leaf to at least `aux_min` in the same write. This write, and those of
-/// nodes that must be split for it, come after `after`. Returns the write that makes the value durable.
+/// Sets the value of a key, and raises `aux` of its leaf to at least `aux_min` in the same write.
+/// This write, and those of nodes that must be split for it, come after `after`. Returns the write
+/// that makes the value durable.
 ///
 /// # Errors
-/// `NoSpace`, those of the disk, `Corrupt`. After an error the host may have changed, and the caller must not write it.
+/// `NoSpace`, those of the disk, `Corrupt`. After an error the host may have changed, and the
+/// caller must not write it.
 pub(crate) async fn insert(
     tx: &mut Transaction<'_>,
     host: &mut Host,
@@ -432,9 +604,14 @@ pub(crate) async fn insert(
             }
             return Ok(write_node(tx, host, &path[last], after));
         }
-        // Find the lowest node whose parent has space for another pointer, and split it. Then search again.
+        // Find the lowest node whose parent has space for another pointer, and split it. Then
+        // search again.
         let mut at = last;
-        while at > 0 && !path[at - 1].node.fits(path[at].node.key(path[at].node.middle()), POINTER_LEN) {
+        while at > 0
+            && !path[at - 1]
+                .node
+                .fits(path[at].node.key(path[at].node.middle()), POINTER_LEN)
+        {
             at -= 1;
         }
         if at == 0 {
@@ -452,43 +629,78 @@ async fn grow(tx: &mut Transaction<'_>, host: &mut Host, after: &[After]) -> Res
         return Err(FsError::NoSpace);
     }
     let block = alloc_node(tx, host).await?;
-    let child = Step { block: Some(block), node: root.resized(NODE_LEN), index: 0, low: 0, high: None };
-    // The child needs no edges to the dependencies of its entries. Readers find it only through the inode's next version, which
-    // comes after the current one.
+    let child = Step {
+        block: Some(block),
+        node: root.resized(NODE_LEN),
+        index: 0,
+        low: 0,
+        high: None,
+    };
+    // The child needs no edges to the dependencies of its entries. Readers find it only through the
+    // inode's next version, which comes after the current one.
     let first = write_node(tx, host, &child, after);
     let mut node = Node::empty(root.level() + 1, BODY_LEN);
     node.set_aux(root.aux());
     node.insert(0, &block.pack().to_le_bytes());
     let mut edges = after.to_vec();
     edges.push(After::Write(first));
-    let pointer = write_node(tx, host, &Step { block: None, node, index: 0, low: 0, high: None }, &edges);
+    let pointer = write_node(
+        tx,
+        host,
+        &Step {
+            block: None,
+            node,
+            index: 0,
+            low: 0,
+            high: None,
+        },
+        &edges,
+    );
     // Write the child again, so that its newest version implies the pointer to it.
     write_node(tx, host, &child, &[After::Write(pointer)]);
     Ok(())
 }
 
-/// Splits a node whose parent has space for another pointer. The half that `key` belongs to is written last, so that a
-/// following insertion into it can be merged with that write.
-async fn split(tx: &mut Transaction<'_>, host: &mut Host, path: &mut [Step], at: usize, key: u64, after: &[After]) -> Result<()> {
-    let left_block = path[at].block.ok_or(FsError::corrupt(host.home(), "the root has no parent"))?;
+/// Splits a node whose parent has space for another pointer. The half that `key` belongs to is
+/// written last, so that a following insertion into it can be merged with that write.
+async fn split(
+    tx: &mut Transaction<'_>,
+    host: &mut Host,
+    path: &mut [Step],
+    at: usize,
+    key: u64,
+    after: &[After],
+) -> Result<()> {
+    let left_block = path[at]
+        .block
+        .ok_or(FsError::corrupt(host.home(), "the root has no parent"))?;
     let node = path[at].node.clone();
     if node.len() < 2 {
-        return Err(FsError::corrupt(left_block, "a tree node is full with one key"));
+        return Err(FsError::corrupt(
+            left_block,
+            "a tree node is full with one key",
+        ));
     }
     let middle = node.middle();
     let separator = node.key(middle);
     let block = alloc_node(tx, host).await?;
-    let right =
-        Step { block: Some(block), node: node.part(middle, node.len(), NODE_LEN), index: 0, low: separator, high: path[at].high };
-    // The left node's current version already comes after everything that its entries had to come after.
+    let right = Step {
+        block: Some(block),
+        node: node.part(middle, node.len(), NODE_LEN),
+        index: 0,
+        low: separator,
+        high: path[at].high,
+    };
+    // The left node's current version already comes after everything that its entries had to come
+    // after.
     let mut edges = after.to_vec();
     edges.push(tx.after_block(left_block));
     let first = write_node(tx, host, &right, &edges);
     edges = after.to_vec();
     edges.push(After::Write(first));
     let parent = &mut path[at - 1];
-    // The first slot can cover a range below its own key, and the separator can lie in that range. So move the slot to the
-    // range's start.
+    // The first slot can cover a range below its own key, and the separator can lie in that range.
+    // So move the slot to the range's start.
     if let (Some(first), key) = (parent.node.value(0), parent.node.key(0))
         && key != parent.low
     {
@@ -508,8 +720,14 @@ async fn split(tx: &mut Transaction<'_>, host: &mut Host, path: &mut [Step], at:
     Ok(())
 }
 
-/// Removes a key, after `after`. Returns the write that makes the removal durable, or `None` if the key is not there.
-pub(crate) async fn remove(tx: &mut Transaction<'_>, host: &mut Host, key: u64, after: &[After]) -> Result<Option<WriteId>> {
+/// Removes a key, after `after`. Returns the write that makes the removal durable, or `None` if the
+/// key is not there.
+pub(crate) async fn remove(
+    tx: &mut Transaction<'_>,
+    host: &mut Host,
+    key: u64,
+    after: &[After],
+) -> Result<Option<WriteId>> {
     let mut path = descend(tx.source(), host, key).await?;
     let last = path.len() - 1;
     if !path[last].node.remove(key) {
@@ -520,9 +738,11 @@ pub(crate) async fn remove(tx: &mut Transaction<'_>, host: &mut Host, key: u64, 
     }
     // The leaf is empty. Remove it, and with it the inner nodes that have no other child.
     let mut edges = after.to_vec();
-    // The leaf's own versions came after other writes (entries that moved elsewhere, removals). That order must hold
-    // without the leaf.
-    let leaf_block = path[last].block.ok_or(FsError::corrupt(host.home(), "no leaf"))?;
+    // The leaf's own versions came after other writes (entries that moved elsewhere, removals).
+    // That order must hold without the leaf.
+    let leaf_block = path[last]
+        .block
+        .ok_or(FsError::corrupt(host.home(), "no leaf"))?;
     edges.push(tx.after_block(leaf_block));
     let mut top = last;
     while top > 1 && path[top - 1].node.len() == 1 {
@@ -549,12 +769,21 @@ pub(crate) async fn remove(tx: &mut Transaction<'_>, host: &mut Host, key: u64, 
             // The right sibling takes over the range.
             let low = path[top - 1].node.key(index);
             let next = path[top - 1].node.key(index + 1);
-            let pointer = path[top - 1].node.value(index + 1).ok_or(FsError::corrupt(leaf_block, "damaged parent"))?;
-            heir = Some((child_of(&path[top - 1].node, index + 1, leaf_block)?, Edge::Left));
+            let pointer = path[top - 1]
+                .node
+                .value(index + 1)
+                .ok_or(FsError::corrupt(leaf_block, "damaged parent"))?;
+            heir = Some((
+                child_of(&path[top - 1].node, index + 1, leaf_block)?,
+                Edge::Left,
+            ));
             path[top - 1].node.remove(next);
             path[top - 1].node.insert(low, &pointer);
         } else {
-            heir = Some((trim_left(tx, host, &path, top, &mut edges).await?, Edge::Right));
+            heir = Some((
+                trim_left(tx, host, &path, top, &mut edges).await?,
+                Edge::Right,
+            ));
             let low = path[top - 1].node.key(index);
             path[top - 1].node.remove(low);
         }
@@ -578,9 +807,16 @@ enum Edge {
     Right,
 }
 
-/// Writes the nodes at the edge of a subtree once more, after its range has grown. `after` is the parent's write that made it grow.
-/// The nodes' newest versions then imply that write. So an entry in the new range is never durable before readers can find it.
-async fn rewrite_edge(tx: &mut Transaction<'_>, host: &mut Host, mut block: BlockNo, edge: Edge, after: WriteId) -> Result<()> {
+/// Writes the nodes at the edge of a subtree once more, after its range has grown. `after` is the
+/// parent's write that made it grow. The nodes' newest versions then imply that write. So an entry
+/// in the new range is never durable before readers can find it.
+async fn rewrite_edge(
+    tx: &mut Transaction<'_>,
+    host: &mut Host,
+    mut block: BlockNo,
+    edge: Edge,
+    after: WriteId,
+) -> Result<()> {
     loop {
         let bytes = tx.source().read(host.object(), block).await?;
         let node = decode_block(&bytes, block, host)?;
@@ -589,12 +825,21 @@ async fn rewrite_edge(tx: &mut Transaction<'_>, host: &mut Host, mut block: Bloc
         if node.level() == 0 || node.is_empty() {
             return Ok(());
         }
-        block = child_of(&node, if edge == Edge::Left { 0 } else { node.len() - 1 }, block)?;
+        block = child_of(
+            &node,
+            if edge == Edge::Left {
+                0
+            } else {
+                node.len() - 1
+            },
+            block,
+        )?;
     }
 }
 
-/// Prepares the left sibling of `path[at]` to take over that node's range. Drops the entries that the sibling and the nodes at
-/// its right edge hold beyond their current range. Without this, entries that an interrupted split left behind would come back.
+/// Prepares the left sibling of `path[at]` to take over that node's range. Drops the entries that
+/// the sibling and the nodes at its right edge hold beyond their current range. Without this,
+/// entries that an interrupted split left behind would come back.
 async fn trim_left(
     tx: &mut Transaction<'_>,
     host: &mut Host,
@@ -605,7 +850,9 @@ async fn trim_left(
     let parent = &path[at - 1];
     let parent_block = parent.block.unwrap_or(host.home());
     let high = path[at].low;
-    let Some(mut index) = path[at].index.checked_sub(1) else { return Err(FsError::corrupt(parent_block, "no sibling")) };
+    let Some(mut index) = path[at].index.checked_sub(1) else {
+        return Err(FsError::corrupt(parent_block, "no sibling"));
+    };
     let mut node = parent.node.clone();
     let mut low = parent.low;
     let mut above = parent_block;
@@ -619,7 +866,13 @@ async fn trim_left(
         }
         let mut trimmed = child.clone();
         if trimmed.truncate(high) {
-            let step = Step { block: Some(block), node: trimmed.clone(), index, low, high: Some(high) };
+            let step = Step {
+                block: Some(block),
+                node: trimmed.clone(),
+                index,
+                low,
+                high: Some(high),
+            };
             edges.push(After::Write(write_node(tx, host, &step, &[])));
         } else {
             // An earlier trim may not be durable yet.

@@ -1,13 +1,15 @@
-//! `Call`: the request of a program on whose behalf operations run, and the two rules that it adds to them.
+//! `Call`: the request of a program on whose behalf operations run, and the two rules that it adds
+//! to them.
 //!
-//! The kernel refers to inodes by number alone, even after another node has removed an inode and reused its number. So a caller
-//! that names an inode also says which generation it expects.
+//! The kernel refers to inodes by number alone, even after another node has removed an inode and
+//! reused its number. So a caller that names an inode also says which generation it expects.
 //!
-//! An operation can wait for long, and its program can lose the right to change anything meanwhile. So each commit asks the
-//! call's [`Author`] first, and checks the role of the file system and the fences of lost tenancies.
+//! An operation can wait for long, and its program can lose the right to change anything meanwhile.
+//! So each commit asks the call's [`Author`] first, and checks the role of the file system and the
+//! fences of lost tenancies.
 //!
-//! Invariant: a call never reads or changes another generation of an inode than the one that it expects. It expects nothing of
-//! the inodes that it finds by name.
+//! Invariant: a call never reads or changes another generation of an inode than the one that it
+//! expects. It expects nothing of the inodes that it finds by name.
 //!
 //! Excludes: what the kernel has cached, who the author is, and why it refuses (all in `fuse`).
 
@@ -23,7 +25,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Watches the commits of one call.
 pub trait Author: Send + Sync {
-    /// The object whose durability makes the call durable: the file, or the directory that gets or loses the name.
+    /// The object whose durability makes the call durable: the file, or the directory that gets or
+    /// loses the name.
     fn object(&self) -> ObjectId;
     /// Whether the author belongs to a service. See [`Operation::is_of_service`].
     fn is_of_service(&self) -> bool {
@@ -33,8 +36,8 @@ pub trait Author: Send + Sync {
     fn may_commit(&self) -> bool;
     /// The next commit gives the name of this file to another one.
     fn replaces(&self, ino: Ino, generation: u64);
-    /// The call has changed these objects, among them its own. An `fsync` of any of them makes the commit durable. The disk holds its
-    /// lock.
+    /// The call has changed these objects, among them its own. An `fsync` of any of them makes the
+    /// commit durable. The disk holds its lock.
     fn committed(&self, objects: &[ObjectId], mark: CommitMark);
 }
 
@@ -59,11 +62,17 @@ pub struct Call {
 
 impl Call {
     pub(crate) fn new(mount: Option<MountId>) -> Call {
-        Call { mount, ..Call::default() }
+        Call {
+            mount,
+            ..Call::default()
+        }
     }
 
     pub(crate) fn of_restore() -> Call {
-        Call { is_restore: true, ..Call::default() }
+        Call {
+            is_restore: true,
+            ..Call::default()
+        }
     }
 
     /// From now on the call accepts only this generation of an inode.
@@ -80,8 +89,8 @@ impl Call {
         let _ = self.admitted.set(changes);
     }
 
-    /// Whether the author is the receiver of a replica. It passes the limits of quotas, and links files across their borders, because
-    /// the source has accepted these changes.
+    /// Whether the author is the receiver of a replica. It passes the limits of quotas, and links
+    /// files across their borders, because the source has accepted these changes.
     pub(crate) fn is_receiver(&self) -> bool {
         self.admitted.get().is_some()
     }
@@ -92,21 +101,48 @@ impl Call {
     }
 
     pub(crate) fn is_of_service(&self) -> bool {
-        self.is_of_service.load(Ordering::Relaxed) || self.author.get().is_some_and(|author| author.is_of_service())
+        self.is_of_service.load(Ordering::Relaxed)
+            || self
+                .author
+                .get()
+                .is_some_and(|author| author.is_of_service())
     }
 
     /// Fails if the call expects another generation of this inode.
     pub(crate) fn check_generation(&self, ino: Ino, generation: u64) -> Result<()> {
-        let is_other = self.expected.lock().iter().any(|(named, expected)| *named == ino && *expected != generation);
-        if is_other { Err(FsError::Stale) } else { Ok(()) }
+        let is_other = self
+            .expected
+            .lock()
+            .iter()
+            .any(|(named, expected)| *named == ino && *expected != generation);
+        if is_other {
+            Err(FsError::Stale)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Fails if the author, the role or a fence refuses a commit. Upkeep that an operation does for other objects always passes.
-    pub(crate) fn check_commit(&self, operation: &Operation, rules: &Snapshots, node: &dyn Fn() -> NodeId) -> Result<()> {
-        let is_fenced = operation.tenanted.iter().any(|(_, project)| rules.tenancies.fences(node(), *project));
-        match self.author.get().filter(|author| operation.writes.iter().any(|w| w.object == author.object())) {
+    /// Fails if the author, the role or a fence refuses a commit. Upkeep that an operation does for
+    /// other objects always passes.
+    pub(crate) fn check_commit(
+        &self,
+        operation: &Operation,
+        rules: &Snapshots,
+        node: &dyn Fn() -> NodeId,
+    ) -> Result<()> {
+        let is_fenced = operation
+            .tenanted
+            .iter()
+            .any(|(_, project)| rules.tenancies.fences(node(), *project));
+        match self
+            .author
+            .get()
+            .filter(|author| operation.writes.iter().any(|w| w.object == author.object()))
+        {
             Some(author) if is_fenced || !author.may_commit() => Err(FsError::Refused),
-            Some(_) if !rules.sites.lets_write(self.admitted.get().copied()) => Err(FsError::ReadOnly),
+            Some(_) if !rules.sites.lets_write(self.admitted.get().copied()) => {
+                Err(FsError::ReadOnly)
+            }
             None if is_fenced && self.is_restore => Err(FsError::Refused),
             _ => Ok(()),
         }
@@ -114,12 +150,17 @@ impl Call {
 
     /// Tells the author about a commit, if that has changed its object.
     pub fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
-        self.author.get().filter(|author| objects.contains(&author.object())).inspect(|author| author.committed(objects, mark));
+        self.author
+            .get()
+            .filter(|author| objects.contains(&author.object()))
+            .inspect(|author| author.committed(objects, mark));
     }
 
     /// Tells the author that the next commit gives the name of this file to another one.
     pub(crate) fn replaces(&self, ino: Ino, generation: u64) {
-        self.author.get().inspect(|author| author.replaces(ino, generation));
+        self.author
+            .get()
+            .inspect(|author| author.replaces(ino, generation));
     }
 }
 
@@ -149,11 +190,22 @@ mod tests {
     async fn a_refused_commit_changes_nothing() {
         let f = fixture(&[1000]).await;
         let (root, caller) = (f.fs.root(), Caller::default());
-        let other = f.fs.make(&caller, root, b"other", NewNode::Directory, 0o755).await.unwrap().ino;
+        let other =
+            f.fs.make(&caller, root, b"other", NewNode::Directory, 0o755)
+                .await
+                .unwrap()
+                .ino;
         let fs = f.fs.for_call(None);
         fs.call().unwrap().set_author(Refuses(root));
-        let make = async |dir| fs.make(&caller, dir, b"new", NewNode::File, 0o644).await.map(drop);
-        assert_eq!([make(root).await, make(other).await], [Err(FsError::Refused), Ok(())]);
+        let make = async |dir| {
+            fs.make(&caller, dir, b"new", NewNode::File, 0o644)
+                .await
+                .map(drop)
+        };
+        assert_eq!(
+            [make(root).await, make(other).await],
+            [Err(FsError::Refused), Ok(())]
+        );
         assert_eq!(f.fs.lookup(root, b"new").await, Err(FsError::NotFound));
     }
 
@@ -164,35 +216,60 @@ mod tests {
         // The root's own tree can take some of the blocks.
         let mut removed = std::collections::BTreeMap::new();
         for name in (0..20).map(|n| format!("old-{n}")) {
-            let old = f.fs.make(&caller, root, name.as_bytes(), NewNode::Directory, 0o755).await.expect("made");
+            let old =
+                f.fs.make(&caller, root, name.as_bytes(), NewNode::Directory, 0o755)
+                    .await
+                    .expect("made");
             removed.insert(old.ino, old);
         }
         for name in (0..20).map(|n| format!("old-{n}")) {
-            f.fs.rmdir(&caller, root, name.as_bytes()).await.expect("removed");
+            f.fs.rmdir(&caller, root, name.as_bytes())
+                .await
+                .expect("removed");
         }
         let mut names = 0..1000;
         // Create directories until one of the blocks is used again.
         let (old, new) = loop {
-            f.fs.disk().flush(&[sld::FlushTarget::All]).await.expect("flushed");
+            f.fs.disk()
+                .flush(&[sld::FlushTarget::All])
+                .await
+                .expect("flushed");
             let name = format!("new-{}", names.next().expect("the block is free"));
-            let new = f.fs.make(&caller, root, name.as_bytes(), NewNode::Directory, 0o755).await.expect("made");
+            let new =
+                f.fs.make(&caller, root, name.as_bytes(), NewNode::Directory, 0o755)
+                    .await
+                    .expect("made");
             if let Some(old) = removed.get(&new.ino) {
                 break (old, new);
             }
         };
         assert_ne!(new.generation, old.generation);
-        f.fs.rmdir(&caller, root, b"new-0").await.expect("there is room for a file again");
+        f.fs.rmdir(&caller, root, b"new-0")
+            .await
+            .expect("there is room for a file again");
         let on_behalf_of = async |generation| {
             let fs = f.fs.for_call(None);
             fs.call().unwrap().expect(new.ino, generation);
             let looked = fs.attributes(new.ino).await.map(|a| a.generation);
-            (looked, fs.make(&caller, new.ino, b"in it", NewNode::File, 0o644).await.map(|a| a.nlink))
+            (
+                looked,
+                fs.make(&caller, new.ino, b"in it", NewNode::File, 0o644)
+                    .await
+                    .map(|a| a.nlink),
+            )
         };
-        assert!(matches!(on_behalf_of(old.generation).await, (Err(FsError::Stale), Err(FsError::Stale))));
+        assert!(matches!(
+            on_behalf_of(old.generation).await,
+            (Err(FsError::Stale), Err(FsError::Stale))
+        ));
         let now = on_behalf_of(new.generation).await;
         assert!(matches!(now, (Ok(_), Ok(1))), "{now:?}");
         // An operation that finds the inode by name accepts its current generation.
-        let found = f.fs.for_call(None).lookup(root, b"new-1").await.map(|a| a.nlink);
+        let found =
+            f.fs.for_call(None)
+                .lookup(root, b"new-1")
+                .await
+                .map(|a| a.nlink);
         assert!(found.is_ok(), "{found:?}");
     }
 }

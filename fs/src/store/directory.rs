@@ -1,11 +1,12 @@
 //! Directory entries: names that lead to inodes.
 //!
-//! A directory is a tree keyed by the hash of the name. The value of a key is a *bucket*: the entries of all names with
-//! that hash. A name can have several entries, its *candidates*.
+//! A directory is a tree keyed by the hash of the name. The value of a key is a *bucket*: the
+//! entries of all names with that hash. A name can have several entries, its *candidates*.
 //!
-//! A candidate is *valid* if its inode is alive, has the same generation, and has the parent record `(directory, hash, seq)`.
-//! Among several valid candidates the highest seq wins. An entry is *flagged* while an operation on its name is in progress, and
-//! stays so if a crash interrupts it. A listing checks the inodes only of names that have a flagged entry or several candidates.
+//! A candidate is *valid* if its inode is alive, has the same generation, and has the parent record
+//! `(directory, hash, seq)`. Among several valid candidates the highest seq wins. An entry is
+//! *flagged* while an operation on its name is in progress, and stays so if a crash interrupts it.
+//! A listing checks the inodes only of names that have a flagged entry or several candidates.
 //!
 //! ```text
 //! bucket: entries, sorted by (slot, seq)
@@ -13,10 +14,11 @@
 //! ```
 //!
 //! Invariants:
-//! - Sequence numbers come from the counter of the entry's leaf (`Node::aux`), which is written with the entry and never
-//!   decreases. So no parent record ever repeats (rule 1). Names with equal hashes share the counter.
-//! - The low 4 bits of a hash are 0. In a position they hold the *slot*, which distinguishes names with equal hashes. So a
-//!   name keeps its position in the listing while other names come and go.
+//! - Sequence numbers come from the counter of the entry's leaf (`Node::aux`), which is written
+//!   with the entry and never decreases. So no parent record ever repeats (rule 1). Names with
+//!   equal hashes share the counter.
+//! - The low 4 bits of a hash are 0. In a position they hold the *slot*, which distinguishes names
+//!   with equal hashes. So a name keeps its position in the listing while other names come and go.
 //!
 //! Excludes: validating candidates, which needs their inodes (`ops::work`).
 
@@ -30,12 +32,14 @@ use sld::{After, WriteId};
 
 /// Size of an encoded entry without its name.
 const ENTRY_LEN: usize = 28;
-/// The highest slot, and so the maximum number of names in a bucket. Slot 0 is unused, so that no position equals a bare hash.
+/// The highest slot, and so the maximum number of names in a bucket. Slot 0 is unused, so that no
+/// position equals a bare hash.
 pub(crate) const SLOT_MAX: u8 = 15;
 /// Positions below this are reserved for `.` and `..`.
 const FIRST_HASH: u64 = 16;
 
-/// The keyed hash of names (SipHash-2-4). Without the key an attacker cannot create names that collide.
+/// The keyed hash of names (SipHash-2-4). Without the key an attacker cannot create names that
+/// collide.
 #[derive(Clone, Copy)]
 pub struct NameHash {
     key: [u64; 2],
@@ -44,18 +48,25 @@ pub struct NameHash {
 impl NameHash {
     /// Creates the hash function with the key from the superblock.
     pub fn new(key: &[u8; 16]) -> Self {
-        NameHash { key: [get_u64(key, 0), get_u64(key, 8)] }
+        NameHash {
+            key: [get_u64(key, 0), get_u64(key, 8)],
+        }
     }
 
-    /// Hashes a name. The hash is positive as an `i64`, its low 4 bits are 0, and it is at least 16.
+    /// Hashes a name. The hash is positive as an `i64`, its low 4 bits are 0, and it is at
+    /// least 16.
     pub fn of(&self, name: &[u8]) -> u64 {
         (self.sip(name) & 0x7fff_ffff_ffff_fff0).max(FIRST_HASH)
     }
 
     fn sip(&self, data: &[u8]) -> u64 {
         let [k0, k1] = self.key;
-        let mut v =
-            [k0 ^ 0x736f_6d65_7073_6575, k1 ^ 0x646f_7261_6e64_6f6d, k0 ^ 0x6c79_6765_6e65_7261, k1 ^ 0x7465_6462_7974_6573];
+        let mut v = [
+            k0 ^ 0x736f_6d65_7073_6575,
+            k1 ^ 0x646f_7261_6e64_6f6d,
+            k0 ^ 0x6c79_6765_6e65_7261,
+            k1 ^ 0x7465_6462_7974_6573,
+        ];
         let round = |v: &mut [u64; 4]| {
             v[0] = v[0].wrapping_add(v[1]);
             v[1] = v[1].rotate_left(13) ^ v[0];
@@ -111,7 +122,8 @@ pub struct Entry {
     pub seq: u64,
     /// Type of the inode.
     pub kind: FileKind,
-    /// Whether an operation on the name was started and not finished. A reader must then check the inodes of all candidates.
+    /// Whether an operation on the name was started and not finished. A reader must then check the
+    /// inodes of all candidates.
     pub flagged: bool,
     /// Distinguishes names with equal hashes. All candidates of a name have the same slot.
     pub slot: u8,
@@ -123,12 +135,24 @@ impl Entry {
     /// An entry for an inode. The bucket chooses its slot.
     pub(crate) fn new(inode: &Inode, seq: u64, flagged: bool, name: &[u8]) -> Entry {
         let name = Bytes::copy_from_slice(name);
-        Entry { ino: inode.ino, generation: inode.generation, seq, kind: inode.kind(), flagged, slot: 0, name }
+        Entry {
+            ino: inode.ino,
+            generation: inode.generation,
+            seq,
+            kind: inode.kind(),
+            flagged,
+            slot: 0,
+            name,
+        }
     }
 
     /// The parent record that makes the entry valid.
     pub fn record(&self, dir: Ino, hash: u64) -> Parent {
-        Parent { dir: dir.0, hash, seq: self.seq }
+        Parent {
+            dir: dir.0,
+            hash,
+            seq: self.seq,
+        }
     }
 }
 
@@ -143,7 +167,9 @@ impl Bucket {
     /// The entry of a name that has only one, without a flag. It needs no judgement (rule 2).
     pub(crate) fn trusted(&self, name: &[u8]) -> Option<&Entry> {
         let mut candidates = self.entries.iter().filter(|entry| entry.name == name);
-        candidates.next().filter(|entry| !entry.flagged && candidates.next().is_none())
+        candidates
+            .next()
+            .filter(|entry| !entry.flagged && candidates.next().is_none())
     }
 
     /// Decodes a bucket. Returns `None` if it is damaged.
@@ -173,12 +199,18 @@ impl Bucket {
 
     /// Encodes the bucket.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.entries.iter().map(|e| ENTRY_LEN + e.name.len()).sum());
+        let mut bytes =
+            Vec::with_capacity(self.entries.iter().map(|e| ENTRY_LEN + e.name.len()).sum());
         for entry in &self.entries {
             bytes.extend_from_slice(&entry.ino.0.to_le_bytes());
             bytes.extend_from_slice(&entry.generation.to_le_bytes());
             bytes.extend_from_slice(&entry.seq.to_le_bytes());
-            bytes.extend_from_slice(&[entry.kind as u8, u8::from(entry.flagged), entry.slot, entry.name.len() as u8]);
+            bytes.extend_from_slice(&[
+                entry.kind as u8,
+                u8::from(entry.flagged),
+                entry.slot,
+                entry.name.len() as u8,
+            ]);
             bytes.extend_from_slice(&entry.name);
         }
         bytes
@@ -210,12 +242,17 @@ impl Bucket {
 
     /// Removes those entries of a name that have one of these sequence numbers.
     pub fn remove(&mut self, name: &[u8], seqs: &[u64]) {
-        self.entries.retain(|e| e.name != name || !seqs.contains(&e.seq));
+        self.entries
+            .retain(|e| e.name != name || !seqs.contains(&e.seq));
     }
 
     /// Sets or clears the flag of an entry.
     pub fn flag(&mut self, name: &[u8], seq: u64, flagged: bool) {
-        for entry in self.entries.iter_mut().filter(|e| e.name == name && e.seq == seq) {
+        for entry in self
+            .entries
+            .iter_mut()
+            .filter(|e| e.name == name && e.seq == seq)
+        {
             entry.flagged = flagged;
         }
     }
@@ -226,10 +263,13 @@ impl Bucket {
     }
 }
 
-/// The bucket of a hash, and the leaf that covers the hash. The bucket is empty if no name has the hash.
+/// The bucket of a hash, and the leaf that covers the hash. The bucket is empty if no name has the
+/// hash.
 pub(crate) async fn bucket(source: Source<'_>, dir: &Inode, hash: u64) -> Result<(Bucket, Leaf)> {
     let leaf = btree::leaf(source, dir, hash).await?;
-    let Ok(index) = leaf.node.search(hash) else { return Ok((Bucket::default(), leaf)) };
+    let Ok(index) = leaf.node.search(hash) else {
+        return Ok((Bucket::default(), leaf));
+    };
     let value = leaf.node.value(index);
     match value.as_ref().and_then(Bucket::decode) {
         Some(bucket) => Ok((bucket, leaf)),
@@ -246,7 +286,8 @@ pub fn counter(dir: &Inode, leaf: &Leaf) -> Result<u64> {
     Ok(leaf.node.aux().max(dir.root()?.aux()))
 }
 
-/// Writes a bucket and the counter of its leaf, after `after`. Returns the write that makes the bucket durable.
+/// Writes a bucket and the counter of its leaf, after `after`. Returns the write that makes the
+/// bucket durable.
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write `dir`.
@@ -285,16 +326,27 @@ impl Listed {
     }
 }
 
-/// Names whose position is greater than `position`, in order. Returns at least `max` of them unless the directory ends first.
-pub(crate) async fn list(source: Source<'_>, dir: &Inode, position: u64, max: usize) -> Result<Vec<Listed>> {
+/// Names whose position is greater than `position`, in order. Returns at least `max` of them unless
+/// the directory ends first.
+pub(crate) async fn list(
+    source: Source<'_>,
+    dir: &Inode,
+    position: u64,
+    max: usize,
+) -> Result<Vec<Listed>> {
     let hash = position & !u64::from(SLOT_MAX);
     let mut listed = Vec::new();
     for (hash, value) in btree::range(source, dir, hash, max + 1).await? {
-        let bucket = Bucket::decode(&value).ok_or(FsError::corrupt(dir.ino.block(), "damaged directory entry"))?;
+        let bucket = Bucket::decode(&value)
+            .ok_or(FsError::corrupt(dir.ino.block(), "damaged directory entry"))?;
         for entries in bucket.names() {
             let here = hash | u64::from(entries[0].slot);
             if here > position {
-                listed.push(Listed { hash, position: here, candidates: entries.to_vec() });
+                listed.push(Listed {
+                    hash,
+                    position: here,
+                    candidates: entries.to_vec(),
+                });
             }
         }
     }
@@ -333,8 +385,14 @@ mod tests {
         }
         let decoded = Bucket::decode(&Bytes::from(bucket.encode())).unwrap();
         assert_eq!(decoded, bucket);
-        assert_eq!(bucket.names().map(|n| n.len()).collect::<Vec<_>>(), [2, 1, 1]);
-        assert_eq!(bucket.of(b"b").map(|e| (e.slot, e.seq)).collect::<Vec<_>>(), [(1, 1), (1, 3)]);
+        assert_eq!(
+            bucket.names().map(|n| n.len()).collect::<Vec<_>>(),
+            [2, 1, 1]
+        );
+        assert_eq!(
+            bucket.of(b"b").map(|e| (e.slot, e.seq)).collect::<Vec<_>>(),
+            [(1, 1), (1, 3)]
+        );
         bucket.remove(b"a", &[2]);
         bucket.add(entry("d", 5)).unwrap();
         assert_eq!(bucket.slot(b"c"), Some(3));

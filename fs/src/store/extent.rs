@@ -1,10 +1,13 @@
-//! Where a file's blocks are on the disk: runs of blocks in the file's tree, keyed by their first block within the file.
+//! Where a file's blocks are on the disk: runs of blocks in the file's tree, keyed by their first
+//! block within the file.
 //!
 //! Invariants:
-//! - A record counts only up to the key of the next one. A crash in the middle of a change can leave a record that reaches
-//!   further. The excess stays hidden, because a record is removed only after its predecessor was shortened. So a change
-//!   first writes the records that appear or grow, then those that shrink, and removes records last.
-//! - A record becomes durable after the data that it points to. A block is freed after the records that pointed to it.
+//! - A record counts only up to the key of the next one. A crash in the middle of a change can
+//!   leave a record that reaches further. The excess stays hidden, because a record is removed only
+//!   after its predecessor was shortened. So a change first writes the records that appear or grow,
+//!   then those that shrink, and removes records last.
+//! - A record becomes durable after the data that it points to. A block is freed after the records
+//!   that pointed to it.
 //! - The contents of blocks beyond the end of the file are meaningless (`ops::data`).
 //!
 //! Excludes: bytes, sizes and times (`ops::data`); the tree (`btree`).
@@ -21,8 +24,8 @@ use cluster::BlockNo;
 use sld::{After, Disk, Extent, Kind, RUN_MAX, WriteId};
 use std::collections::BTreeMap;
 
-/// Flag of an inode: a truncation is unfinished, so records beyond the end of the file still point to old data. They must
-/// be removed before the file grows.
+/// Flag of an inode: a truncation is unfinished, so records beyond the end of the file still point
+/// to old data. They must be removed before the file grows.
 pub const RESIDUE: u32 = 1;
 
 /// Maximum number of records that one read of the tree returns.
@@ -58,24 +61,42 @@ impl Run {
     #[must_use]
     pub fn clip(&self, from: u64, to: u64) -> Option<Run> {
         let (first, end) = (self.at.max(from), self.end().min(to));
-        (first < end).then(|| Run { at: first, start: self.block(first), len: (end - first) as u32, unwritten: self.unwritten })
+        (first < end).then(|| Run {
+            at: first,
+            start: self.block(first),
+            len: (end - first) as u32,
+            unwritten: self.unwritten,
+        })
     }
 
     /// The run's blocks on the disk.
     pub fn extent(&self) -> Extent {
-        Extent { start: self.start, len: self.len }
+        Extent {
+            start: self.start,
+            len: self.len,
+        }
     }
 
     /// The blocks of a record about a file's data.
     pub(crate) fn of(record: &Record) -> Run {
-        Run { at: record.offset, start: record.blocks.start, len: record.blocks.len, unwritten: false }
+        Run {
+            at: record.offset,
+            start: record.blocks.start,
+            len: record.blocks.len,
+            unwritten: false,
+        }
     }
 
     /// Whether some ascending runs have all its blocks, in the same places.
     pub(crate) fn is_among(&self, runs: &[Run]) -> bool {
-        let inside =
-            runs[runs.partition_point(|run| run.end() <= self.at)..].iter().map_while(|run| run.clip(self.at, self.end()));
-        inside.filter(|part| self.clip(part.at, part.end()) == Some(*part)).map(|part| part.len).sum::<u32>() == self.len
+        let inside = runs[runs.partition_point(|run| run.end() <= self.at)..]
+            .iter()
+            .map_while(|run| run.clip(self.at, self.end()));
+        inside
+            .filter(|part| self.clip(part.at, part.end()) == Some(*part))
+            .map(|part| part.len)
+            .sum::<u32>()
+            == self.len
     }
 
     /// Whether another run follows this one, both in the file and on the disk.
@@ -88,18 +109,31 @@ impl Run {
     }
 
     fn record(&self) -> ExtentRecord {
-        ExtentRecord { start: self.start, len: self.len, flags: if self.unwritten { ExtentRecord::UNWRITTEN } else { 0 } }
+        ExtentRecord {
+            start: self.start,
+            len: self.len,
+            flags: if self.unwritten {
+                ExtentRecord::UNWRITTEN
+            } else {
+                0
+            },
+        }
     }
 
     pub(crate) fn decode(at: u64, value: &Bytes, inode: &Inode) -> Result<Run> {
         let bad = FsError::corrupt(inode.ino.block(), "a damaged extent");
         let record = ExtentRecord::decode(value).ok_or(bad)?;
-        Ok(Run { at, start: record.start, len: record.len, unwritten: record.flags & ExtentRecord::UNWRITTEN != 0 })
+        Ok(Run {
+            at,
+            start: record.start,
+            len: record.len,
+            unwritten: record.flags & ExtentRecord::UNWRITTEN != 0,
+        })
     }
 }
 
-/// Reads the records with keys in `from..=to` and the one before them, in order. Their lengths are as stored, not cut at
-/// the next key.
+/// Reads the records with keys in `from..=to` and the one before them, in order. Their lengths are
+/// as stored, not cut at the next key.
 async fn records(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Result<Vec<Run>> {
     let mut runs: Vec<Run> = Vec::new();
     if let Some(before) = from.checked_sub(1)
@@ -125,31 +159,48 @@ async fn records(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Resul
 
 /// Cuts each record at the key of the next one.
 fn visible(records: &[Run]) -> impl Iterator<Item = Run> {
-    records.iter().enumerate().filter_map(|(i, run)| run.clip(run.at, records.get(i + 1).map_or(u64::MAX, |next| next.at)))
+    records.iter().enumerate().filter_map(|(i, run)| {
+        run.clip(run.at, records.get(i + 1).map_or(u64::MAX, |next| next.at))
+    })
 }
 
-/// The runs within `from..to`, clipped to that range, in order and disjoint. Gaps between them are holes.
+/// The runs within `from..to`, clipped to that range, in order and disjoint. Gaps between them are
+/// holes.
 pub(crate) async fn map(source: Source<'_>, inode: &Inode, from: u64, to: u64) -> Result<Vec<Run>> {
     if from >= to {
         return Ok(Vec::new());
     }
     let records = records(source, inode, from, to - 1).await?;
-    Ok(visible(&records).filter_map(|run| run.clip(from, to)).collect())
+    Ok(visible(&records)
+        .filter_map(|run| run.clip(from, to))
+        .collect())
 }
 
-/// Fails if a block of these runs has another place in the same file. A reverted record can point to a block that the file has freed
-/// and used again, and the disk checks only the owner. This reads tags, but only between an accepted loss and its repair.
-pub(crate) async fn check_places(disk: &dyn Disk, inode: &Inode, runs: impl Iterator<Item = Run>) -> Result<()> {
+/// Fails if a block of these runs has another place in the same file. A reverted record can point
+/// to a block that the file has freed and used again, and the disk checks only the owner. This
+/// reads tags, but only between an accepted loss and its repair.
+pub(crate) async fn check_places(
+    disk: &dyn Disk,
+    inode: &Inode,
+    runs: impl Iterator<Item = Run>,
+) -> Result<()> {
     if !disk.awaits_repair() {
         return Ok(());
     }
     for run in runs {
         for at in (run.at..run.end()).step_by(RUN_MAX as usize) {
-            let tags = disk.tags(run.block(at), (run.end() - at).min(RUN_MAX.into()) as u32).await?;
-            let mut own =
-                (at..).zip(tags).filter(|(_, tag)| tag.owner == inode.ino.0 && !matches!(tag.kind, Kind::Free | Kind::Kept));
-            if let Some((at, _)) = own.find(|(at, tag)| (tag.kind, tag.offset) != (Kind::Data, *at)) {
-                return Err(FsError::corrupt(run.block(at), "the block holds another part of the file"));
+            let tags = disk
+                .tags(run.block(at), (run.end() - at).min(RUN_MAX.into()) as u32)
+                .await?;
+            let mut own = (at..).zip(tags).filter(|(_, tag)| {
+                tag.owner == inode.ino.0 && !matches!(tag.kind, Kind::Free | Kind::Kept)
+            });
+            if let Some((at, _)) = own.find(|(at, tag)| (tag.kind, tag.offset) != (Kind::Data, *at))
+            {
+                return Err(FsError::corrupt(
+                    run.block(at),
+                    "the block holds another part of the file",
+                ));
             }
         }
     }
@@ -174,7 +225,9 @@ pub(crate) async fn next(source: Source<'_>, inode: &Inode, at: u64) -> Result<O
 
 /// The last run that begins before block `at`.
 pub(crate) async fn before(source: Source<'_>, inode: &Inode, at: u64) -> Result<Option<Run>> {
-    let Some(before) = at.checked_sub(1) else { return Ok(None) };
+    let Some(before) = at.checked_sub(1) else {
+        return Ok(None);
+    };
     match btree::floor(source, inode, before).await? {
         Some((key, value)) => Run::decode(key, &value, inode).map(Some),
         None => Ok(None),
@@ -188,18 +241,23 @@ fn splice(old: &[Run], from: u64, to: u64, new: &[Run]) -> Vec<Run> {
     let before = old.iter().filter_map(|run| run.clip(0, from));
     let after = old.iter().filter_map(|run| run.clip(to, u64::MAX));
     for run in before.chain(new.iter().copied()).chain(after) {
-        let Some(run) = run.clip(done, u64::MAX) else { continue };
+        let Some(run) = run.clip(done, u64::MAX) else {
+            continue;
+        };
         done = run.end();
         match all.last_mut() {
-            Some(last) if last.is_continued_by(&run) && last.len.checked_add(run.len).is_some() => last.len += run.len,
+            Some(last) if last.is_continued_by(&run) && last.len.checked_add(run.len).is_some() => {
+                last.len += run.len
+            }
             _ => all.push(run),
         }
     }
     all
 }
 
-/// Replaces the file's runs in `from..to` by `new`, which must be in order and within that range. The new records come
-/// after `after`. The caller must then write the inode. Returns the edges for writes that must come after the whole change.
+/// Replaces the file's runs in `from..to` by `new`, which must be in order and within that range.
+/// The new records come after `after`. The caller must then write the inode. Returns the edges for
+/// writes that must come after the whole change.
 ///
 /// # Errors
 /// `NoSpace`, those of the disk, `Corrupt`. After an error the caller must not write the inode.
@@ -215,17 +273,29 @@ pub(crate) async fn replace(
     let next = splice(&visible(&old).collect::<Vec<_>>(), from, to, new);
     let before: BTreeMap<u64, Run> = old.iter().map(|run| (run.at, *run)).collect();
     let mut written = Vec::new();
-    // Write records that appear or grow first, then those that shrink, and remove records last. So every block that the
-    // file keeps has a record, whatever part of the change is durable. A key hides the rest of the record before it, so keys
-    // appear from right to left, and go from left to right.
-    let is_shrunk = |run: &Run| before.get(&run.at).is_some_and(|old| old.start == run.start && old.len > run.len);
+    // Write records that appear or grow first, then those that shrink, and remove records last. So
+    // every block that the file keeps has a record, whatever part of the change is durable. A key
+    // hides the rest of the record before it, so keys appear from right to left, and go from left
+    // to right.
+    let is_shrunk = |run: &Run| {
+        before
+            .get(&run.at)
+            .is_some_and(|old| old.start == run.start && old.len > run.len)
+    };
     let is_same = |run: &Run| before.get(&run.at) == Some(run);
-    let (shrinking, growing): (Vec<&Run>, Vec<&Run>) = next.iter().filter(|run| !is_same(run)).partition(|run| is_shrunk(run));
+    let (shrinking, growing): (Vec<&Run>, Vec<&Run>) = next
+        .iter()
+        .filter(|run| !is_same(run))
+        .partition(|run| is_shrunk(run));
     for run in growing.into_iter().rev().chain(shrinking) {
         let edges = after_last(inode, after, &written)?;
         written.push(btree::insert(tx, inode, run.at, &run.record().encode(), 0, &edges).await?);
     }
-    let going: Vec<u64> = before.keys().filter(|at| !next.iter().any(|run| run.at == **at)).copied().collect();
+    let going: Vec<u64> = before
+        .keys()
+        .filter(|at| !next.iter().any(|run| run.at == **at))
+        .copied()
+        .collect();
     for at in going {
         let edges = after_last(inode, after, &written)?;
         written.extend(btree::remove(tx, inode, at, &edges).await?);
@@ -233,13 +303,24 @@ pub(crate) async fn replace(
     Ok(edges(tx, inode, after, &written))
 }
 
-/// The edges for the next step of a change. A tree within its inode needs no order, because one write has all steps.
+/// The edges for the next step of a change. A tree within its inode needs no order, because one
+/// write has all steps.
 fn after_last(inode: &Inode, after: &[After], written: &[WriteId]) -> Result<Vec<After>> {
     let has_leaves = inode.root()?.level() > 0 && !planted::is(Bug::UnorderedRecords);
-    Ok(after.iter().copied().chain(written.last().filter(|_| has_leaves).map(|last| After::Write(*last))).collect())
+    Ok(after
+        .iter()
+        .copied()
+        .chain(
+            written
+                .last()
+                .filter(|_| has_leaves)
+                .map(|last| After::Write(*last)),
+        )
+        .collect())
 }
 
-/// Edges to all of these writes, except the newest write of the inode's own block: the next write of that block replaces it.
+/// Edges to all of these writes, except the newest write of the inode's own block: the next write
+/// of that block replaces it.
 fn edges(tx: &Transaction<'_>, inode: &Inode, after: &[After], written: &[WriteId]) -> Vec<After> {
     let own = tx.newest(inode.ino.block());
     let mut edges = after.to_vec();
@@ -287,12 +368,14 @@ impl Removed {
     }
 }
 
-/// Removes blocks in `from..to` from the file, the last ones first, and at most `max` of them. The tree changes after
-/// `after`. The inode's block count is adjusted, but the caller must write the inode and then call [`Removed::free`].
-/// Returns the blocks, and whether none is left in the range.
+/// Removes blocks in `from..to` from the file, the last ones first, and at most `max` of them. The
+/// tree changes after `after`. The inode's block count is adjusted, but the caller must write the
+/// inode and then call [`Removed::free`]. Returns the blocks, and whether none is left in the
+/// range.
 ///
 /// # Errors
-/// Those of the disk; `Corrupt`; `NoSpace` if a node must be split. After an error the caller must not write the inode.
+/// Those of the disk; `Corrupt`; `NoSpace` if a node must be split. After an error the caller must
+/// not write the inode.
 pub(crate) async fn remove(
     tx: &mut Transaction<'_>,
     inode: &mut Inode,
@@ -304,13 +387,19 @@ pub(crate) async fn remove(
     let mut removed = Removed::default();
     let mut left = max;
     while let Some(end) = to.checked_sub(1) {
-        let Some((at, value)) = btree::floor(tx.source(), inode, end).await? else { return Ok((removed, true)) };
-        let Some(run) = Run::decode(at, &value, inode)?.clip(from, to) else { return Ok((removed, true)) };
+        let Some((at, value)) = btree::floor(tx.source(), inode, end).await? else {
+            return Ok((removed, true));
+        };
+        let Some(run) = Run::decode(at, &value, inode)?.clip(from, to) else {
+            return Ok((removed, true));
+        };
         if left == 0 || removed.extents.len() == REMOVED_MAX {
             return Ok((removed, false));
         }
         let take = run.len.min(left);
-        let Some(tail) = run.clip(run.end() - u64::from(take), run.end()) else { return Ok((removed, true)) };
+        let Some(tail) = run.clip(run.end() - u64::from(take), run.end()) else {
+            return Ok((removed, true));
+        };
         check_places(tx.disk(), inode, [tail].into_iter()).await?;
         let edges = replace(tx, inode, tail.at, tail.end(), &[], after).await?;
         left -= take;
@@ -322,7 +411,9 @@ pub(crate) async fn remove(
 
 /// The blocks of some runs that hold contents, in order.
 pub(crate) fn written_blocks(runs: &[Run]) -> impl Iterator<Item = BlockNo> {
-    runs.iter().filter(|run| !run.unwritten).flat_map(|run| (run.at..run.end()).map(|at| run.block(at)))
+    runs.iter()
+        .filter(|run| !run.unwritten)
+        .flat_map(|run| (run.at..run.end()).map(|at| run.block(at)))
 }
 
 #[cfg(test)]
@@ -331,15 +422,29 @@ mod tests {
     use cluster::MirrorId;
 
     fn run(at: u64, index: u32, len: u32) -> Run {
-        Run { at, start: BlockNo::new(MirrorId(1), index), len, unwritten: false }
+        Run {
+            at,
+            start: BlockNo::new(MirrorId(1), index),
+            len,
+            unwritten: false,
+        }
     }
 
     #[test]
     fn splicing_splits_and_merges() {
         let old = [run(0, 100, 10), run(20, 300, 5)];
-        assert_eq!(splice(&old, 3, 6, &[]), [run(0, 100, 3), run(6, 106, 4), run(20, 300, 5)]);
-        assert_eq!(splice(&old, 10, 12, &[run(10, 110, 2)]), [run(0, 100, 12), run(20, 300, 5)]);
-        assert_eq!(splice(&old, 18, 20, &[run(18, 298, 2)]), [run(0, 100, 10), run(18, 298, 7)]);
+        assert_eq!(
+            splice(&old, 3, 6, &[]),
+            [run(0, 100, 3), run(6, 106, 4), run(20, 300, 5)]
+        );
+        assert_eq!(
+            splice(&old, 10, 12, &[run(10, 110, 2)]),
+            [run(0, 100, 12), run(20, 300, 5)]
+        );
+        assert_eq!(
+            splice(&old, 18, 20, &[run(18, 298, 2)]),
+            [run(0, 100, 10), run(18, 298, 7)]
+        );
         assert_eq!(splice(&old, 0, 30, &[]), []);
         assert!(visible(&[run(0, 100, 10), run(5, 105, 2)]).eq([run(0, 100, 5), run(5, 105, 2)]));
     }

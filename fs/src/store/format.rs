@@ -1,6 +1,8 @@
-//! The on-disk format: every structure of the file system, byte by byte. `docs/format.md` explains how the structures relate.
+//! The on-disk format: every structure of the file system, byte by byte. `docs/format.md` explains
+//! how the structures relate.
 //!
-//! All numbers are little-endian. Each structure fills one 4 KiB block and begins with these 16 bytes:
+//! All numbers are little-endian. Each structure fills one 4 KiB block and begins with these 16
+//! bytes:
 //!
 //! ```text
 //!   0  u32  magic        one per kind of structure
@@ -10,7 +12,8 @@
 //!   8  u64  block        its own packed block number
 //! ```
 //!
-//! There is no checksum here: the block's tag holds it. The writing node computes it, and the reading node checks it.
+//! There is no checksum here: the block's tag holds it. The writing node computes it, and the
+//! reading node checks it.
 //!
 //! Superblock: block 0 of the file system's first mirror.
 //!
@@ -24,9 +27,11 @@
 //!                       1: inodes with more than 160 bytes of inline attributes
 //! ```
 //!
-//! A superblock with features has version 2. Versions of Pulsar that ignore the features read only version 1, so they refuse it.
+//! A superblock with features has version 2. Versions of Pulsar that ignore the features read only
+//! version 1, so they refuse it.
 //!
-//! Inode: the inode number is the packed number of the inode's block. The body and the tail start at fixed offsets.
+//! Inode: the inode number is the packed number of the inode's block. The body and the tail start
+//! at fixed offsets.
 //!
 //! ```text
 //!  16  u64  generation     differs for each use of the block as an inode
@@ -61,7 +66,8 @@
 //!
 //! Only repairs need the names in the tail.
 //!
-//! Overflow block of parent records (kind Attribute). A change writes a new block and never modifies the old one in place.
+//! Overflow block of parent records (kind Attribute). A change writes a new block and never
+//! modifies the old one in place.
 //!
 //! ```text
 //!  16  u64  owner          the inode
@@ -70,7 +76,8 @@
 //!  40  parents × (u64 dir, u64 hash, u64 seq)
 //! ```
 //!
-//! Block of extended attributes (kind Attribute). `ops::xattr` describes its contents from byte 40 on.
+//! Block of extended attributes (kind Attribute). `ops::xattr` describes its contents from byte 40
+//! on.
 //!
 //! ```text
 //!  16  u64  owner          the inode
@@ -79,8 +86,9 @@
 //!  40  contents
 //! ```
 //!
-//! Tree block (kind Directory, Extents or History): a header, then a node. The root node has no tree block: it is the inode's body.
-//! Only a history has its root in a tree block, with the size of a body.
+//! Tree block (kind Directory, Extents or History): a header, then a node. The root node has no
+//! tree block: it is the inode's body. Only a history has its root in a tree block, with the size
+//! of a body.
 //!
 //! ```text
 //!  16  u64  owner          the inode
@@ -97,9 +105,10 @@
 //!  16  count × (u64 key, u16 offset, u16 len), keys ascending
 //! ```
 //!
-//! The values of a leaf are extents ([`ExtentRecord`]) or directory entries (`directory`). The value of a slot in an inner
-//! node is a packed block number. The child in that block holds the keys from the slot's key on. A crash in the middle of a
-//! split can leave keys in a node that lie outside the range that its parent gives it. Readers ignore them.
+//! The values of a leaf are extents ([`ExtentRecord`]) or directory entries (`directory`). The
+//! value of a slot in an inner node is a packed block number. The child in that block holds the
+//! keys from the slot's key on. A crash in the middle of a split can leave keys in a node that lie
+//! outside the range that its parent gives it. Readers ignore them.
 //!
 //! Excludes: how the structures work together (`inode`, `btree`, `directory`).
 
@@ -178,17 +187,26 @@ const _: () = assert!(TAIL_AT + TAIL_LEN == BLOCK_SIZE);
 
 /// Reads a `u16`. Returns 0 beyond the end.
 pub fn get_u16(bytes: &[u8], at: usize) -> u16 {
-    bytes.get(at..at + 2).and_then(|b| b.try_into().ok()).map_or(0, u16::from_le_bytes)
+    bytes
+        .get(at..at + 2)
+        .and_then(|b| b.try_into().ok())
+        .map_or(0, u16::from_le_bytes)
 }
 
 /// Reads a `u32`. Returns 0 beyond the end.
 pub fn get_u32(bytes: &[u8], at: usize) -> u32 {
-    bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
+    bytes
+        .get(at..at + 4)
+        .and_then(|b| b.try_into().ok())
+        .map_or(0, u32::from_le_bytes)
 }
 
 /// Reads a `u64`. Returns 0 beyond the end.
 pub fn get_u64(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
+    bytes
+        .get(at..at + 8)
+        .and_then(|b| b.try_into().ok())
+        .map_or(0, u64::from_le_bytes)
 }
 
 /// Writes a `u16`. The caller must stay within the bounds.
@@ -218,7 +236,8 @@ pub fn put_header(bytes: &mut [u8], magic: u32, kind: sld::Kind, block: BlockNo)
 /// Checks the header of a structure.
 ///
 /// # Errors
-/// `TooNew` if the version is higher than this code reads; `Corrupt` if the length, magic, version or own address is wrong.
+/// `TooNew` if the version is higher than this code reads; `Corrupt` if the length, magic, version
+/// or own address is wrong.
 pub fn check_header(bytes: &[u8], magic: u32, block: BlockNo) -> Result<()> {
     if bytes.len() != BLOCK_SIZE {
         return Err(FsError::corrupt(block, "not a whole block"));
@@ -227,11 +246,16 @@ pub fn check_header(bytes: &[u8], magic: u32, block: BlockNo) -> Result<()> {
         return Err(FsError::corrupt(block, "wrong magic number"));
     }
     if get_u64(bytes, 8) != block.pack() {
-        return Err(FsError::corrupt(block, "the header has the wrong block number"));
+        return Err(FsError::corrupt(
+            block,
+            "the header has the wrong block number",
+        ));
     }
     let version = get_u16(bytes, 4);
     if version > *VERSIONS_READ.end() {
-        return Err(FsError::TooNew(format!("version {version} of the format in block {block}")));
+        return Err(FsError::TooNew(format!(
+            "version {version} of the format in block {block}"
+        )));
     }
     if !VERSIONS_READ.contains(&version) {
         return Err(FsError::corrupt(block, "unknown version of the format"));
@@ -240,7 +264,19 @@ pub fn check_header(bytes: &[u8], magic: u32, block: BlockNo) -> Result<()> {
 }
 
 /// A point in time.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 pub struct Time {
     /// Seconds since 1970; may be negative.
     pub seconds: i64,
@@ -251,12 +287,18 @@ pub struct Time {
 impl Time {
     /// Nanoseconds since 1970. Earlier times give 0.
     pub fn as_nanos(self) -> u64 {
-        u64::try_from(self.seconds).unwrap_or(0).saturating_mul(1_000_000_000).saturating_add(u64::from(self.nanos))
+        u64::try_from(self.seconds)
+            .unwrap_or(0)
+            .saturating_mul(1_000_000_000)
+            .saturating_add(u64::from(self.nanos))
     }
 
     /// The inverse of [`Time::as_nanos`].
     pub fn from_nanos(nanos: u64) -> Self {
-        Time { seconds: (nanos / 1_000_000_000) as i64, nanos: (nanos % 1_000_000_000) as u32 }
+        Time {
+            seconds: (nanos / 1_000_000_000) as i64,
+            nanos: (nanos % 1_000_000_000) as u32,
+        }
     }
 }
 
@@ -291,11 +333,17 @@ impl Superblock {
         spare
     }
 
-    /// Builds a stand-in from the root inode's spare. Returns `None` if the spare is empty, or has unknown features.
+    /// Builds a stand-in from the root inode's spare. Returns `None` if the spare is empty, or has
+    /// unknown features.
     pub fn from_spare(root: u64, spare: &[u8; SPARE_LEN]) -> Option<Superblock> {
         let (hash_key, features) = (*spare.first_chunk()?, get_u64(spare, 16));
         let is_usable = *spare != [0; SPARE_LEN] && features & !FEATURES_KNOWN == 0;
-        is_usable.then(|| Superblock { hash_key, root, features, ..Superblock::default() })
+        is_usable.then(|| Superblock {
+            hash_key,
+            root,
+            features,
+            ..Superblock::default()
+        })
     }
 
     /// Encodes the superblock as the contents of `block`.
@@ -319,12 +367,15 @@ impl Superblock {
     /// Decodes a superblock.
     ///
     /// # Errors
-    /// `TooNew` if it has features or a version that this code does not know; `Corrupt` if the block is not a superblock.
+    /// `TooNew` if it has features or a version that this code does not know; `Corrupt` if the
+    /// block is not a superblock.
     pub fn decode(bytes: &[u8], block: BlockNo) -> Result<Superblock> {
         check_header(bytes, magic::SUPER, block)?;
         let features = get_u64(bytes, 128);
-        let unknown: Vec<String> =
-            (0..u64::BITS).filter(|bit| (features & !FEATURES_KNOWN) >> bit & 1 == 1).map(|bit| bit.to_string()).collect();
+        let unknown: Vec<String> = (0..u64::BITS)
+            .filter(|bit| (features & !FEATURES_KNOWN) >> bit & 1 == 1)
+            .map(|bit| bit.to_string())
+            .collect();
         if !unknown.is_empty() {
             return Err(FsError::TooNew(format!("feature {}", unknown.join(", "))));
         }
@@ -341,8 +392,9 @@ impl Superblock {
     }
 }
 
-/// A run of a file's blocks on the disk. In the file's tree it is the value whose key is the run's first block within the
-/// file. Encoded in 16 bytes: `u64` packed first block, `u32` length in blocks, `u32` flags.
+/// A run of a file's blocks on the disk. In the file's tree it is the value whose key is the run's
+/// first block within the file. Encoded in 16 bytes: `u64` packed first block, `u32` length in
+/// blocks, `u32` flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExtentRecord {
     /// First block on the disk.
@@ -374,7 +426,11 @@ impl ExtentRecord {
             return None;
         }
         let (start, len) = (BlockNo::unpack(get_u64(bytes, 0)), get_u32(bytes, 8));
-        (len > 0 && start.index.checked_add(len).is_some()).then(|| ExtentRecord { start, len, flags: get_u32(bytes, 12) })
+        (len > 0 && start.index.checked_add(len).is_some()).then(|| ExtentRecord {
+            start,
+            len,
+            flags: get_u32(bytes, 12),
+        })
     }
 }
 
@@ -398,7 +454,11 @@ mod tests {
         assert_eq!(Superblock::decode(&bytes, block).unwrap(), superblock);
         assert!(Superblock::decode(&bytes, BlockNo::new(MirrorId(1), 1)).is_err());
         assert!(Superblock::decode(&bytes[1..], block).is_err());
-        let extent = ExtentRecord { start: BlockNo::new(MirrorId(2), 77), len: 3, flags: ExtentRecord::UNWRITTEN };
+        let extent = ExtentRecord {
+            start: BlockNo::new(MirrorId(2), 77),
+            len: 3,
+            flags: ExtentRecord::UNWRITTEN,
+        };
         assert_eq!(ExtentRecord::decode(&extent.encode()), Some(extent));
         assert_eq!(ExtentRecord::decode(&[0; 16]), None);
     }
@@ -415,14 +475,27 @@ mod tests {
             features: 1 << 40 | 1 << 63,
         };
         let bytes = superblock.encode(block);
-        assert_eq!(get_u16(&bytes, 4), 2, "versions that do not look at features must refuse it, too");
+        assert_eq!(
+            get_u16(&bytes, 4),
+            2,
+            "versions that do not look at features must refuse it, too"
+        );
         let refused = Superblock::decode(&bytes, block).unwrap_err();
         assert!(refused.to_string().contains("feature 40, 63"), "{refused}");
-        let mut bytes = Superblock { features: 0, ..superblock }.encode(block);
+        let mut bytes = Superblock {
+            features: 0,
+            ..superblock
+        }
+        .encode(block);
         assert_eq!(get_u16(&bytes, 4), 1, "older versions can still read it");
         put_u16(&mut bytes, 4, 4);
-        assert!(matches!(Superblock::decode(&bytes, block), Err(FsError::TooNew(what)) if what.contains("version 4")));
+        assert!(
+            matches!(Superblock::decode(&bytes, block), Err(FsError::TooNew(what)) if what.contains("version 4"))
+        );
         put_u16(&mut bytes, 4, 0);
-        assert!(matches!(Superblock::decode(&bytes, block), Err(FsError::Corrupt { .. })));
+        assert!(matches!(
+            Superblock::decode(&bytes, block),
+            Err(FsError::Corrupt { .. })
+        ));
     }
 }

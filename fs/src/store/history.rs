@@ -1,8 +1,10 @@
-//! An inode's history: the blocks that it has overwritten or freed while a snapshot saw them. `docs/format.md` has the bytes.
+//! An inode's history: the blocks that it has overwritten or freed while a snapshot saw them.
+//! `docs/format.md` has the bytes.
 //!
 //! Invariants:
 //! - A record lives while a snapshot in its range exists. Nothing counts references.
-//! - A record lies within one window. So a search for a block reads only the records of that window.
+//! - A record lies within one window. So a search for a block reads only the records of that
+//!   window.
 //! - No two records have the same place. After a crash, two can serve the same block and snapshot.
 //! - No record owns a block that the live file points to.
 //!
@@ -36,11 +38,13 @@ pub(crate) enum Place {
     Stays,
     /// The old block was damaged.
     Lost,
-    /// A restore has put the old contents back. The live file owns the blocks, and their tags have the record's [`mark`].
+    /// A restore has put the old contents back. The live file owns the blocks, and their tags have
+    /// the record's [`mark`].
     Returned,
 }
 
-/// The birth in the tags of blocks to which a restore has returned the contents of a snapshot. Any later write removes it.
+/// The birth in the tags of blocks to which a restore has returned the contents of a snapshot. Any
+/// later write removes it.
 pub(crate) fn mark(generation: u64, snapshot: SnapshotPoint) -> u32 {
     generation as u32 ^ snapshot.0
 }
@@ -78,24 +82,38 @@ impl Record {
 
     /// Whether a snapshot needs the record. One that this node does not know yet may.
     pub(crate) fn is_needed(&self, snapshots: &Snapshots) -> bool {
-        self.last > snapshots.made && !planted::is(Bug::OldView) || snapshots.first_in(self.first..=self.last).is_some()
+        self.last > snapshots.made && !planted::is(Bug::OldView)
+            || snapshots.first_in(self.first..=self.last).is_some()
     }
 
     pub(crate) fn covers(&self, block: BlockNo) -> bool {
         (self.blocks.start..self.blocks.end()).contains(&block)
     }
 
-    /// The part of the record from one block up to another, if there is one. It does not suit a copy.
+    /// The part of the record from one block up to another, if there is one. It does not suit a
+    /// copy.
     fn part(&self, start: BlockNo, end: BlockNo) -> Option<Record> {
         let (start, end) = (start.max(self.blocks.start), end.min(self.blocks.end()));
-        let offset = || self.offset.wrapping_add((start.index - self.blocks.start.index).into());
-        (start < end).then(|| Record { blocks: Extent { start, len: end.index - start.index }, offset: offset(), ..*self })
+        let offset = || {
+            self.offset
+                .wrapping_add((start.index - self.blocks.start.index).into())
+        };
+        (start < end).then(|| Record {
+            blocks: Extent {
+                start,
+                len: end.index - start.index,
+            },
+            offset: offset(),
+            ..*self
+        })
     }
 
     /// Adds the next block to the record, if its tag continues the run.
     pub(crate) fn absorb(&mut self, next: &Record) -> bool {
-        let continues = (self.blocks.end(), self.first, self.place) == (next.blocks.start, next.first, next.place)
-            && (self.kind, self.offset.wrapping_add(self.blocks.len.into())) == (next.kind, next.offset)
+        let continues = (self.blocks.end(), self.first, self.place)
+            == (next.blocks.start, next.first, next.place)
+            && (self.kind, self.offset.wrapping_add(self.blocks.len.into()))
+                == (next.kind, next.offset)
             && self.kind == Kind::Data
             && !next.blocks.start.index.is_multiple_of(WINDOW);
         self.blocks.len += u32::from(continues);
@@ -104,9 +122,20 @@ impl Record {
 
     /// The blocks that the record owns, with the tag of the first one.
     pub(crate) fn owned(&self, ino: Ino) -> Option<(Extent, Tag)> {
-        let tag = |kind, offset| Tag { kind, owner: ino.0, offset, birth: self.first.0 };
+        let tag = |kind, offset| Tag {
+            kind,
+            owner: ino.0,
+            offset,
+            birth: self.first.0,
+        };
         match self.place {
-            Place::Copy(start) => Some((Extent { start, ..self.blocks }, tag(Kind::Kept, self.blocks.start.pack()))),
+            Place::Copy(start) => Some((
+                Extent {
+                    start,
+                    ..self.blocks
+                },
+                tag(Kind::Kept, self.blocks.start.pack()),
+            )),
             Place::Stays => Some((self.blocks, tag(self.kind, self.offset))),
             Place::Lost | Place::Returned => None,
         }
@@ -119,22 +148,48 @@ impl Record {
             Place::Lost => 0,
             Place::Returned => u64::MAX,
         };
-        let (first, last, len) = (self.first.0.to_le_bytes(), self.last.0.to_le_bytes(), (self.blocks.len as u16).to_le_bytes());
-        [&first[..], &last, &place.to_le_bytes(), &len, &[self.kind as u8], &self.offset.to_le_bytes()].concat()
+        let (first, last, len) = (
+            self.first.0.to_le_bytes(),
+            self.last.0.to_le_bytes(),
+            (self.blocks.len as u16).to_le_bytes(),
+        );
+        [
+            &first[..],
+            &last,
+            &place.to_le_bytes(),
+            &len,
+            &[self.kind as u8],
+            &self.offset.to_le_bytes(),
+        ]
+        .concat()
     }
 
     pub(crate) fn decode(key: u64, value: &[u8]) -> Option<Record> {
-        let blocks = Extent { start: BlockNo::unpack(key >> SLOT_BITS), len: get_u16(value, 16).into() };
+        let blocks = Extent {
+            start: BlockNo::unpack(key >> SLOT_BITS),
+            len: get_u16(value, 16).into(),
+        };
         let place = match BlockNo::unpack(get_u64(value, 8)) {
             place if place == blocks.start => Place::Stays,
             place if place.pack() == 0 => Place::Lost,
             place if place.pack() == u64::MAX => Place::Returned,
             place => Place::Copy(place.index.checked_add(blocks.len).map(|_| place)?),
         };
-        let (first, last, kind) =
-            (SnapshotPoint(get_u32(value, 0)), SnapshotPoint(get_u32(value, 4)), Kind::from_u8(*value.get(18)?)?);
-        let is_sound = value.len() == RECORD_LEN && (1..=WINDOW - blocks.start.index % WINDOW).contains(&blocks.len);
-        is_sound.then_some(Record { blocks, first, last, place, kind, offset: get_u64(value, 19) })
+        let (first, last, kind) = (
+            SnapshotPoint(get_u32(value, 0)),
+            SnapshotPoint(get_u32(value, 4)),
+            Kind::from_u8(*value.get(18)?)?,
+        );
+        let is_sound = value.len() == RECORD_LEN
+            && (1..=WINDOW - blocks.start.index % WINDOW).contains(&blocks.len);
+        is_sound.then_some(Record {
+            blocks,
+            first,
+            last,
+            place,
+            kind,
+            offset: get_u64(value, 19),
+        })
     }
 }
 
@@ -183,31 +238,60 @@ impl Rooted for History {
     fn count_nodes(&mut self, _more: i64) {}
 
     fn write_root(&self, after: &[After]) -> Write {
-        let (content, tag) = (Content::Data(btree::encode_block(&self.root, self.home, self, 0)), Host::node_tag(self, 0));
+        let (content, tag) = (
+            Content::Data(btree::encode_block(&self.root, self.home, self, 0)),
+            Host::node_tag(self, 0),
+        );
         let object = self.owner.0.object();
-        Write { block: self.home, len: 1, object, content, tag, class: WriteClass::Metadata, after: after.to_vec() }
+        Write {
+            block: self.home,
+            len: 1,
+            object,
+            content,
+            tag,
+            class: WriteClass::Metadata,
+            after: after.to_vec(),
+        }
     }
 }
 
 impl History {
     /// A history without records, in memory.
     pub(crate) fn empty(inode: &Inode, home: BlockNo) -> History {
-        History { owner: (inode.ino, inode.generation), home, root: Node::empty(0, BODY_LEN) }
+        History {
+            owner: (inode.ino, inode.generation),
+            home,
+            root: Node::empty(0, BODY_LEN),
+        }
     }
 
     /// Reads the root of an inode's history, if it has one.
     pub(crate) async fn of(source: Source<'_>, inode: &Inode) -> Result<Option<History>> {
-        let Some(home) = inode.age.history else { return Ok(None) };
+        let Some(home) = inode.age.history else {
+            return Ok(None);
+        };
         let mut history = History::empty(inode, home);
-        history.root = btree::decode_block(&source.read(inode.object(), home).await?, home, &history)?;
+        history.root =
+            btree::decode_block(&source.read(inode.object(), home).await?, home, &history)?;
         Ok(Some(history))
     }
 
     /// Up to `max` records from a key on, with their keys.
-    pub(crate) async fn records(&self, source: Source<'_>, from: u64, max: usize) -> Result<Vec<(u64, Record)>> {
+    pub(crate) async fn records(
+        &self,
+        source: Source<'_>,
+        from: u64,
+        max: usize,
+    ) -> Result<Vec<(u64, Record)>> {
         let decode = |(key, value): (u64, bytes::Bytes)| Some((key, Record::decode(key, &value)?));
-        let records = btree::range(source, self, from, max).await?.into_iter().map(decode);
-        records.collect::<Option<_>>().ok_or(FsError::corrupt(self.home, "a record of its history is damaged"))
+        let records = btree::range(source, self, from, max)
+            .await?
+            .into_iter()
+            .map(decode);
+        records.collect::<Option<_>>().ok_or(FsError::corrupt(
+            self.home,
+            "a record of its history is damaged",
+        ))
     }
 
     /// Shows each record with one of these keys.
@@ -221,28 +305,56 @@ impl History {
         let mut count = 8;
         loop {
             let found = self.records(source, keys.start, count).await?;
-            found.iter().filter(|(key, _)| *key < keys.end).for_each(|(_, record)| show(*record));
+            found
+                .iter()
+                .filter(|(key, _)| *key < keys.end)
+                .for_each(|(_, record)| show(*record));
             match found.last() {
-                Some((key, _)) if found.len() == count && *key < keys.end => (keys.start, count) = (key + 1, PORTION),
+                Some((key, _)) if found.len() == count && *key < keys.end => {
+                    (keys.start, count) = (key + 1, PORTION)
+                }
                 _ => return Ok(()),
             }
         }
     }
 
     /// Shows at least the records that cover a block.
-    pub(crate) async fn around(&self, source: Source<'_>, block: BlockNo, show: &mut (dyn FnMut(Record) + Send)) -> Result<()> {
+    pub(crate) async fn around(
+        &self,
+        source: Source<'_>,
+        block: BlockNo,
+        show: &mut (dyn FnMut(Record) + Send),
+    ) -> Result<()> {
         let window = window_of(block);
-        self.visit(source, keys(window, BlockNo::new(window.mirror, window.index + (WINDOW - 1))), show).await
+        self.visit(
+            source,
+            keys(
+                window,
+                BlockNo::new(window.mirror, window.index + (WINDOW - 1)),
+            ),
+            show,
+        )
+        .await
     }
 
     /// The records that cover any of some blocks, with their keys.
-    pub(crate) async fn overlapping(&self, source: Source<'_>, blocks: Extent) -> Result<Vec<(u64, Record)>> {
+    pub(crate) async fn overlapping(
+        &self,
+        source: Source<'_>,
+        blocks: Extent,
+    ) -> Result<Vec<(u64, Record)>> {
         let (mut all, mut from) = (Vec::new(), key_of(window_of(blocks.start)));
         loop {
             let found = self.records(source, from, PORTION).await?;
-            let next = found.last().filter(|(_, last)| found.len() == PORTION && last.blocks.start < blocks.end());
+            let next = found
+                .last()
+                .filter(|(_, last)| found.len() == PORTION && last.blocks.start < blocks.end());
             let next = next.and_then(|(key, _)| key.checked_add(1));
-            all.extend(found.into_iter().filter(|(_, record)| record.part(blocks.start, blocks.end()).is_some()));
+            all.extend(
+                found
+                    .into_iter()
+                    .filter(|(_, record)| record.part(blocks.start, blocks.end()).is_some()),
+            );
             match next {
                 Some(next) => from = next,
                 None => return Ok(all),
@@ -259,7 +371,11 @@ impl History {
     ) -> Result<Vec<Option<Found>>> {
         let mut all = Vec::with_capacity(blocks.len());
         for blocks in blocks.chunk_by(|a, b| window_of(*a) == window_of(*b)) {
-            let (first, last, mut found) = (blocks[0], blocks[blocks.len() - 1], vec![None; blocks.len()]);
+            let (first, last, mut found) = (
+                blocks[0],
+                blocks[blocks.len() - 1],
+                vec![None; blocks.len()],
+            );
             // A database has many records in a window, but each begins at its own block.
             for keys in [keys(first, last), key_of(window_of(first))..key_of(first)] {
                 let mut note = |record: Record| {
@@ -267,11 +383,20 @@ impl History {
                         return;
                     }
                     let from = blocks.partition_point(|block| *block < record.blocks.start);
-                    for (block, found) in blocks.iter().zip(&mut found).skip(from).take_while(|(b, _)| record.covers(**b)) {
+                    for (block, found) in blocks
+                        .iter()
+                        .zip(&mut found)
+                        .skip(from)
+                        .take_while(|(b, _)| record.covers(**b))
+                    {
                         let skipped = block.index - record.blocks.start.index;
                         *found = match record.place {
-                            Place::Copy(copy) => Some(Found::Copy(BlockNo::new(copy.mirror, copy.index + skipped))),
-                            Place::Returned => found.or(Some(Found::Returned(mark(self.owner.1, record.first)))),
+                            Place::Copy(copy) => {
+                                Some(Found::Copy(BlockNo::new(copy.mirror, copy.index + skipped)))
+                            }
+                            Place::Returned => {
+                                found.or(Some(Found::Returned(mark(self.owner.1, record.first))))
+                            }
                             Place::Stays | Place::Lost => *found,
                         };
                     }
@@ -287,10 +412,17 @@ impl History {
     }
 
     /// Adds a record. Returns the write that makes it durable.
-    pub(crate) async fn add(&mut self, tx: &mut Transaction<'_>, record: &Record, after: &[After]) -> Result<WriteId> {
+    pub(crate) async fn add(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        record: &Record,
+        after: &[After],
+    ) -> Result<WriteId> {
         let mut free = keys(record.blocks.start, record.blocks.start);
         if free.start >> SLOT_BITS != record.blocks.start.pack() {
-            return Err(FsError::Invalid("snapshots need mirrors with numbers below 2²⁴"));
+            return Err(FsError::Invalid(
+                "snapshots need mirrors with numbers below 2²⁴",
+            ));
         }
         while btree::get(tx.source(), self, free.start).await?.is_some() {
             free.start += 1;
@@ -301,16 +433,20 @@ impl History {
         btree::insert(tx, self, free.start, &record.encode(), 0, after).await
     }
 
-    /// Ends the claims of all records on some blocks that stay where they are. The blocks leak until the file points to them.
+    /// Ends the claims of all records on some blocks that stay where they are. The blocks leak
+    /// until the file points to them.
     pub(crate) async fn release(&mut self, tx: &mut Transaction<'_>, blocks: Extent) -> Result<()> {
         for (key, record) in self.overlapping(tx.source(), blocks).await? {
             if record.place != Place::Stays {
                 continue;
             }
             let gone = Vec::from_iter(btree::remove(tx, self, key, &[]).await?.map(After::Write));
-            for rest in [record.part(record.blocks.start, blocks.start), record.part(blocks.end(), record.blocks.end())]
-                .into_iter()
-                .flatten()
+            for rest in [
+                record.part(record.blocks.start, blocks.start),
+                record.part(blocks.end(), record.blocks.end()),
+            ]
+            .into_iter()
+            .flatten()
             {
                 self.add(tx, &rest, &gone).await?;
             }
@@ -318,25 +454,52 @@ impl History {
         Ok(())
     }
 
-    /// Changes the place in the record of a copy, because the blocks themselves have its contents again. Frees the copy.
-    pub(crate) async fn drop_copy(&mut self, tx: &mut Transaction<'_>, key: u64, record: &Record) -> Result<()> {
-        let returned = Record { place: Place::Returned, ..*record };
+    /// Changes the place in the record of a copy, because the blocks themselves have its contents
+    /// again. Frees the copy.
+    pub(crate) async fn drop_copy(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        key: u64,
+        record: &Record,
+    ) -> Result<()> {
+        let returned = Record {
+            place: Place::Returned,
+            ..*record
+        };
         // The inode has the flag that makes later writes look for this record.
-        let after = [After::DataOf(self.owner.0.object()), After::Block(self.owner.0.block())];
+        let after = [
+            After::DataOf(self.owner.0.object()),
+            After::Block(self.owner.0.block()),
+        ];
         let changed = btree::insert(tx, self, key, &returned.encode(), 0, &after).await?;
-        let after = Vec::from_iter((!planted::is(Bug::FreeBeforeReturn)).then_some(After::Write(changed)));
-        record.owned(self.owner.0).into_iter().for_each(|(copy, _)| _ = tx.free_run(self.owner.0.object(), copy, &after));
+        let after =
+            Vec::from_iter((!planted::is(Bug::FreeBeforeReturn)).then_some(After::Write(changed)));
+        record
+            .owned(self.owner.0)
+            .into_iter()
+            .for_each(|(copy, _)| _ = tx.free_run(self.owner.0.object(), copy, &after));
         Ok(())
     }
 
     /// A sweep that is late can leave all slots of a block to deleted snapshots.
-    async fn replace_unneeded(&mut self, tx: &mut Transaction<'_>, new: &Record, after: &[After]) -> Result<WriteId> {
+    async fn replace_unneeded(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        new: &Record,
+        after: &[After],
+    ) -> Result<WriteId> {
         let (snapshots, ino) = (tx.disk().snapshots(), self.owner.0);
-        let mut slots = self.records(tx.source(), key_of(new.blocks.start), 1 << SLOT_BITS).await?.into_iter();
-        let (key, old) =
-            slots.find(|(_, old)| old.place != Place::Stays && !old.is_needed(&snapshots)).ok_or(FsError::NoSpace)?;
+        let mut slots = self
+            .records(tx.source(), key_of(new.blocks.start), 1 << SLOT_BITS)
+            .await?
+            .into_iter();
+        let (key, old) = slots
+            .find(|(_, old)| old.place != Place::Stays && !old.is_needed(&snapshots))
+            .ok_or(FsError::NoSpace)?;
         let replaced = btree::insert(tx, self, key, &new.encode(), 0, after).await?;
-        old.owned(ino).into_iter().for_each(|(copy, _)| _ = tx.free_run(ino.object(), copy, &[After::Write(replaced)]));
+        old.owned(ino)
+            .into_iter()
+            .for_each(|(copy, _)| _ = tx.free_run(ino.object(), copy, &[After::Write(replaced)]));
         Ok(replaced)
     }
 

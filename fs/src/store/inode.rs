@@ -1,19 +1,24 @@
-//! An inode in memory: its attributes, its parent records, and a body with small contents or the root of a tree.
+//! An inode in memory: its attributes, its parent records, and a body with small contents or the
+//! root of a tree.
 //!
 //! Invariants:
-//! - `links` is the number of parent records. An inode without any is an orphan: it lives only while some node has it open.
-//! - A directory has exactly one parent record. The root's record names the root itself. A crash during an exchange of
-//!   directories can leave a second record, and at most one of the two makes a name. The other one is dropped when the
-//!   directory is moved or removed, or when the collector finds it.
-//! - One inode fills one block, which is written as a whole. So a change of its parent records is atomic.
+//! - `links` is the number of parent records. An inode without any is an orphan: it lives only
+//!   while some node has it open.
+//! - A directory has exactly one parent record. The root's record names the root itself. A crash
+//!   during an exchange of directories can leave a second record, and at most one of the two makes
+//!   a name. The other one is dropped when the directory is moved or removed, or when the collector
+//!   finds it.
+//! - One inode fills one block, which is written as a whole. So a change of its parent records is
+//!   atomic.
 //!
 //! Excludes: the meaning of the body of a directory or file (`directory`, `extent`).
 
 use super::btree::{Node, Rooted};
 use super::directory::check_name;
 use super::format::{
-    ATTRIBUTES_ALWAYS, BODY_AT, BODY_LEN, FEATURE_LONG_ATTRIBUTES, HEADER_LEN, NAME_MAX, OVERFLOW_MAX, PARENT_LEN, SPARE_AT,
-    SPARE_LEN, TAIL_AT, TAIL_LEN, Time, check_header, get_u16, get_u32, get_u64, magic, put_header, put_u16, put_u32, put_u64,
+    ATTRIBUTES_ALWAYS, BODY_AT, BODY_LEN, FEATURE_LONG_ATTRIBUTES, HEADER_LEN, NAME_MAX,
+    OVERFLOW_MAX, PARENT_LEN, SPARE_AT, SPARE_LEN, TAIL_AT, TAIL_LEN, Time, check_header, get_u16,
+    get_u32, get_u64, magic, put_header, put_u16, put_u32, put_u64,
 };
 use super::transaction::Transaction;
 use crate::charges::Payer;
@@ -27,7 +32,9 @@ use sld::{After, Content, Kind, ObjectId, Tag, Write, WriteClass, WriteId};
 use std::fmt;
 
 /// An inode's number: the packed number of its block.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Ino(pub u64);
 
 impl Ino {
@@ -94,7 +101,8 @@ impl FileKind {
     }
 }
 
-/// Parent records that always fit in the inode's own block. An exchange gives a directory up to three for a moment.
+/// Parent records that always fit in the inode's own block. An exchange gives a directory up to
+/// three for a moment.
 const RECORDS_ALWAYS: usize = 4;
 
 /// Flag in [`Inode::flags`]: the inode has the attribute `security.capability`.
@@ -103,9 +111,11 @@ pub const HAS_CAPABILITY: u32 = 2;
 pub const HAS_ACCESS_ACL: u32 = 4;
 /// Flag in [`Inode::flags`]: the inode has a default list.
 pub const HAS_DEFAULT_ACL: u32 = 8;
-/// Flag in [`Inode::flags`]: a repair has not restored all names of the directory, or all extents of the file, yet.
+/// Flag in [`Inode::flags`]: a repair has not restored all names of the directory, or all extents
+/// of the file, yet.
 pub const MENDED: u32 = 16;
-/// Flag in [`Inode::flags`], only with [`MENDED`]: the file's old tree is gone, so only the tags know all its blocks.
+/// Flag in [`Inode::flags`], only with [`MENDED`]: the file's old tree is gone, so only the tags
+/// know all its blocks.
 pub const EMPTIED: u32 = 32;
 /// Flag in [`Inode::flags`]: `chattr +i`.
 pub const IMMUTABLE: u32 = 64;
@@ -113,9 +123,11 @@ pub const IMMUTABLE: u32 = 64;
 pub const APPEND_ONLY: u32 = 128;
 /// Flag in [`Inode::flags`]: the inode has the accounts of the quotas, and no name.
 pub const QUOTA_FILE: u32 = 256;
-/// Flag in [`Inode::flags`]: a restore has put old contents back into blocks of the file, and older snapshots may read them there.
+/// Flag in [`Inode::flags`]: a restore has put old contents back into blocks of the file, and older
+/// snapshots may read them there.
 pub const RETURNED: u32 = 512;
-/// Flag in [`Inode::flags`]: the file has no name, and may have lost some of its blocks. Nothing may open it any more.
+/// Flag in [`Inode::flags`]: the file has no name, and may have lost some of its blocks. Nothing
+/// may open it any more.
 pub const PARTLY_FREED: u32 = 1024;
 
 /// An inode's place among the snapshots. Each commit sets it, whatever the operation has in memory.
@@ -135,7 +147,9 @@ impl Age {
     /// Reads it from an inode's block.
     pub(crate) fn of(bytes: &[u8]) -> Age {
         Age {
-            history: Some(get_u64(bytes, 144)).filter(|root| *root != 0).map(BlockNo::unpack),
+            history: Some(get_u64(bytes, 144))
+                .filter(|root| *root != 0)
+                .map(BlockNo::unpack),
             born: SnapshotPoint(get_u32(bytes, 152)),
             since: SnapshotPoint(get_u32(bytes, 156)),
             until: Some(SnapshotPoint(get_u32(bytes, 160))).filter(|until| until.0 != 0),
@@ -161,16 +175,25 @@ impl Age {
 
     /// The kind in the tag of the inode's block.
     pub(crate) fn kind(self) -> Kind {
-        if self.until.is_some() { Kind::Removed } else { Kind::Inode }
+        if self.until.is_some() {
+            Kind::Removed
+        } else {
+            Kind::Inode
+        }
     }
 }
 
 impl Payer {
     /// Reads the payer from an inode's block, with the number of blocks that the inode costs.
     pub(crate) fn of(bytes: &[u8]) -> Option<(Payer, u64)> {
-        let payer = Payer { project: get_u32(bytes, 164), uid: get_u32(bytes, 28), gid: get_u32(bytes, 32) };
-        let is_charged =
-            Inode::looks_like_one(bytes) && Age::of(bytes).until.is_none() && Inode::flags_in(bytes) & QUOTA_FILE == 0;
+        let payer = Payer {
+            project: get_u32(bytes, 164),
+            uid: get_u32(bytes, 28),
+            gid: get_u32(bytes, 32),
+        };
+        let is_charged = Inode::looks_like_one(bytes)
+            && Age::of(bytes).until.is_none()
+            && Inode::flags_in(bytes) & QUOTA_FILE == 0;
         is_charged.then(|| (payer, get_u64(bytes, 48).min(BLOCKS_MAX) + 1))
     }
 }
@@ -178,12 +201,17 @@ impl Payer {
 /// A damaged count of blocks must not overflow when it is turned into bytes.
 const BLOCKS_MAX: u64 = i64::MAX as u64 / BLOCK_SIZE as u64;
 
-/// Whether snapshots can tell two blocks of an inode apart. None freezes the access time, and only a count reads the project.
+/// Whether snapshots can tell two blocks of an inode apart. None freezes the access time, and only
+/// a count reads the project.
 pub(crate) fn differs_for_snapshots(a: &[u8], b: &[u8], is_counting: bool) -> bool {
-    a[..56] != b[..56] || a[68..164] != b[68..164] || a[168..] != b[168..] || is_counting && a[164..168] != b[164..168]
+    a[..56] != b[..56]
+        || a[68..164] != b[68..164]
+        || a[168..] != b[168..]
+        || is_counting && a[164..168] != b[164..168]
 }
 
-/// An inode's own record of one of its names. A directory entry is valid only if its inode has the matching record.
+/// An inode's own record of one of its names. A directory entry is valid only if its inode has the
+/// matching record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Parent {
     /// Number of the directory's inode.
@@ -196,7 +224,11 @@ pub struct Parent {
 
 impl Parent {
     pub(crate) fn get(bytes: &[u8], at: usize) -> Parent {
-        Parent { dir: get_u64(bytes, at), hash: get_u64(bytes, at + 8), seq: get_u64(bytes, at + 16) }
+        Parent {
+            dir: get_u64(bytes, at),
+            hash: get_u64(bytes, at + 8),
+            seq: get_u64(bytes, at + 16),
+        }
     }
 
     pub(crate) fn put(&self, bytes: &mut [u8], at: usize) {
@@ -213,7 +245,8 @@ pub enum Body {
     None,
     /// The contents of a small file, or a symbolic link's target; at most `BODY_LEN` bytes.
     Inline(Bytes),
-    /// The root of a tree: entries of a directory, extents of a file, or pieces of a long link target.
+    /// The root of a tree: entries of a directory, extents of a file, or pieces of a long link
+    /// target.
     Tree(Node),
 }
 
@@ -246,16 +279,18 @@ pub struct Inode {
     pub btime: Time,
     /// Grows with every change of the data.
     pub data_version: u64,
-    /// [`crate::store::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`], [`HAS_DEFAULT_ACL`], and those after it.
+    /// [`crate::store::extent::RESIDUE`], [`HAS_CAPABILITY`], [`HAS_ACCESS_ACL`],
+    /// [`HAS_DEFAULT_ACL`], and those after it.
     pub flags: u32,
-    /// Number of directories in this directory. After a crash it can be too high, but never too low.
+    /// Number of directories in this directory. After a crash it can be too high, but never too
+    /// low.
     pub subdirs: u32,
     /// Total number of parent records, including those in overflow blocks.
     pub links: u32,
     /// Parent records in the inode's own block. The others are in the overflow blocks.
     pub parents: Vec<Parent>,
-    /// Names for the records in `parents`, with their hashes. Only repairs need them, when the directory is damaged. An inode
-    /// keeps those that fit.
+    /// Names for the records in `parents`, with their hashes. Only repairs need them, when the
+    /// directory is damaged. An inode keeps those that fit.
     pub names: Vec<(u64, Bytes)>,
     /// Overflow blocks of parent records (packed numbers).
     pub overflow: Vec<u64>,
@@ -309,8 +344,9 @@ pub struct Attributes {
 }
 
 impl Inode {
-    /// Creates an inode without names. A directory gets an empty tree, a file or link gets an empty body. The counter of a
-    /// directory's tree starts at the generation, so that a reused block never repeats a sequence number.
+    /// Creates an inode without names. A directory gets an empty tree, a file or link gets an empty
+    /// body. The counter of a directory's tree starts at the generation, so that a reused block
+    /// never repeats a sequence number.
     pub fn new(ino: Ino, generation: u64, mode: u32, uid: u32, gid: u32, now: Time) -> Inode {
         let body = match FileKind::of_mode(mode) {
             Some(FileKind::Directory) => {
@@ -373,7 +409,11 @@ impl Inode {
     /// The attributes that `stat` reports.
     pub fn attributes(&self) -> Attributes {
         let (nlink, size) = if self.is_directory() {
-            let nlink = if self.is_orphan() { 0 } else { self.subdirs.saturating_add(2) };
+            let nlink = if self.is_orphan() {
+                0
+            } else {
+                self.subdirs.saturating_add(2)
+            };
             (nlink, (self.blocks + 1) * BLOCK_SIZE as u64)
         } else {
             (self.links, self.size)
@@ -397,9 +437,10 @@ impl Inode {
         }
     }
 
-    /// Space for the contents, as `st_blocks` counts it. As on other file systems, the inode's own block is left out. Programs
-    /// treat a file as sparse if its blocks hold fewer bytes than its size. Contents inside the inode count by their length,
-    /// since programs treat a file without blocks as empty. For a directory, the block with the root of its tree counts.
+    /// Space for the contents, as `st_blocks` counts it. As on other file systems, the inode's own
+    /// block is left out. Programs treat a file as sparse if its blocks hold fewer bytes than its
+    /// size. Contents inside the inode count by their length, since programs treat a file without
+    /// blocks as empty. For a directory, the block with the root of its tree counts.
     fn blocks512(&self) -> u64 {
         let inside = match &self.body {
             Body::Tree(_) if self.is_directory() => BLOCK_SIZE as u64,
@@ -409,11 +450,14 @@ impl Inode {
         self.blocks * (BLOCK_SIZE as u64 / 512) + inside.div_ceil(512)
     }
 
-    /// Clears the set-user-id and set-group-id bits. Without group execution, set-group-id stands for mandatory locking
-    /// instead. It then stays if the caller is in the file's group or has the privilege to act for any group.
+    /// Clears the set-user-id and set-group-id bits. Without group execution, set-group-id stands
+    /// for mandatory locking instead. It then stays if the caller is in the file's group or has the
+    /// privilege to act for any group.
     pub(crate) fn kill_set_ids(&mut self, is_in_group: impl FnOnce(u32) -> bool) {
         self.mode &= !libc::S_ISUID;
-        if self.mode & libc::S_ISGID != 0 && (self.mode & libc::S_IXGRP != 0 || !is_in_group(self.gid)) {
+        if self.mode & libc::S_ISGID != 0
+            && (self.mode & libc::S_IXGRP != 0 || !is_in_group(self.gid))
+        {
             self.mode &= !libc::S_ISGID;
         }
     }
@@ -429,32 +473,42 @@ impl Inode {
 
     /// The name that goes with a parent record, if the inode has kept it.
     pub fn name_of(&self, record: Parent) -> Option<&Bytes> {
-        self.names.iter().find(|(hash, _)| *hash == record.hash).map(|(_, name)| name)
+        self.names
+            .iter()
+            .find(|(hash, _)| *hash == record.hash)
+            .map(|(_, name)| name)
     }
 
     /// Whether the inode has kept none of its names, although one fits.
     pub(crate) fn lacks_names(&self) -> bool {
-        let used = self.parents.len() * PARENT_LEN + self.overflow.len() * 8 + self.attributes_inline.len();
+        let used = self.parents.len() * PARENT_LEN
+            + self.overflow.len() * 8
+            + self.attributes_inline.len();
         self.names.is_empty() && !self.parents.is_empty() && TAIL_LEN > used + NAME_MAX
     }
 
-    /// Drops all parent records except these. Only for directories, whose records are all in the inode's block.
+    /// Drops all parent records except these. Only for directories, whose records are all in the
+    /// inode's block.
     pub(crate) fn keep_records(&mut self, records: &[Parent]) {
         self.parents.retain(|record| records.contains(record));
         self.links = self.parents.len() as u32;
     }
 
-    /// Like `keep_records` for a directory; does nothing for other inodes. A directory has one name, so any other record is
-    /// left from an exchange that a crash interrupted.
+    /// Like `keep_records` for a directory; does nothing for other inodes. A directory has one
+    /// name, so any other record is left from an exchange that a crash interrupted.
     pub(crate) fn keep_records_of_directory(&mut self, records: &[Parent]) {
         if self.is_directory() {
             self.keep_records(records);
         }
     }
 
-    /// Whether there is space for another parent record in the inode's own block. The pointers to overflow blocks always fit.
+    /// Whether there is space for another parent record in the inode's own block. The pointers to
+    /// overflow blocks always fit.
     pub fn has_space_for_record(&self) -> bool {
-        TAIL_LEN >= (self.parents.len() + 1) * PARENT_LEN + OVERFLOW_MAX * 8 + self.attributes_inline.len()
+        TAIL_LEN
+            >= (self.parents.len() + 1) * PARENT_LEN
+                + OVERFLOW_MAX * 8
+                + self.attributes_inline.len()
     }
 
     /// Space for inline attributes. Some more parent records and a name still fit.
@@ -462,11 +516,13 @@ impl Inode {
         if features & FEATURE_LONG_ATTRIBUTES == 0 {
             return ATTRIBUTES_ALWAYS;
         }
-        let others = self.parents.len().max(RECORDS_ALWAYS) * PARENT_LEN + OVERFLOW_MAX * 8 + 1 + NAME_MAX;
+        let others =
+            self.parents.len().max(RECORDS_ALWAYS) * PARENT_LEN + OVERFLOW_MAX * 8 + 1 + NAME_MAX;
         TAIL_LEN.saturating_sub(others).max(ATTRIBUTES_ALWAYS)
     }
 
-    /// Whether the block has the magic number of an inode. This distinguishes a freed inode (`Stale`) from a damaged one.
+    /// Whether the block has the magic number of an inode. This distinguishes a freed inode
+    /// (`Stale`) from a damaged one.
     pub fn looks_like_one(bytes: &[u8]) -> bool {
         get_u32(bytes, 0) == magic::INODE
     }
@@ -479,7 +535,8 @@ impl Inode {
     /// Decodes an inode from its block.
     ///
     /// # Errors
-    /// `Stale` if the block holds no inode, or no longer; `Corrupt` if the inode's fields make no sense.
+    /// `Stale` if the block holds no inode, or no longer; `Corrupt` if the inode's fields make no
+    /// sense.
     pub fn decode(bytes: &Bytes, ino: Ino) -> Result<Inode> {
         let block = ino.block();
         if !Self::looks_like_one(bytes) {
@@ -493,24 +550,35 @@ impl Inode {
         let overflow = usize::from(get_u16(bytes, 122));
         let attributes = usize::from(get_u16(bytes, 124));
         // There is always space for future overflow pointers.
-        if overflow > OVERFLOW_MAX || parents * PARENT_LEN + OVERFLOW_MAX * 8 + attributes > TAIL_LEN {
+        if overflow > OVERFLOW_MAX
+            || parents * PARENT_LEN + OVERFLOW_MAX * 8 + attributes > TAIL_LEN
+        {
             return Err(bad("the inode's tail overflows"));
         }
         let overflow_at = TAIL_AT + parents * PARENT_LEN;
         let attributes_at = overflow_at + overflow * 8;
-        let parents: Vec<Parent> = (0..parents).map(|i| Parent::get(bytes, TAIL_AT + i * PARENT_LEN)).collect();
+        let parents: Vec<Parent> = (0..parents)
+            .map(|i| Parent::get(bytes, TAIL_AT + i * PARENT_LEN))
+            .collect();
         let body_len = usize::from(get_u16(bytes, 128));
         let body = match (bytes[126], kind) {
-            (0, FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice | FileKind::Socket) => Body::None,
+            (
+                0,
+                FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice | FileKind::Socket,
+            ) => Body::None,
             (1, FileKind::File | FileKind::Symlink) if body_len <= BODY_LEN => {
                 Body::Inline(bytes.slice(BODY_AT..BODY_AT + body_len))
             }
-            (2, FileKind::File | FileKind::Symlink | FileKind::Directory) => {
-                Body::Tree(Node::decode(bytes.slice(BODY_AT..BODY_AT + BODY_LEN)).ok_or(bad("the tree's root is damaged"))?)
-            }
+            (2, FileKind::File | FileKind::Symlink | FileKind::Directory) => Body::Tree(
+                Node::decode(bytes.slice(BODY_AT..BODY_AT + BODY_LEN))
+                    .ok_or(bad("the tree's root is damaged"))?,
+            ),
             _ => return Err(bad("the inode's body does not match its type")),
         };
-        let time = |at: usize| Time { seconds: get_u64(bytes, at) as i64, nanos: get_u32(bytes, at + 8).min(999_999_999) };
+        let time = |at: usize| Time {
+            seconds: get_u64(bytes, at) as i64,
+            nanos: get_u32(bytes, at + 8).min(999_999_999),
+        };
         Ok(Inode {
             ino,
             generation: get_u64(bytes, HEADER_LEN),
@@ -530,7 +598,9 @@ impl Inode {
             links: get_u32(bytes, 132),
             names: decode_names(bytes.slice(attributes_at + attributes..), &parents),
             parents,
-            overflow: (0..overflow).map(|i| get_u64(bytes, overflow_at + i * 8)).collect(),
+            overflow: (0..overflow)
+                .map(|i| get_u64(bytes, overflow_at + i * 8))
+                .collect(),
             attribute_block: get_u64(bytes, 136),
             age: Age::of(bytes),
             project: get_u32(bytes, 164),
@@ -554,7 +624,12 @@ impl Inode {
         put_u32(&mut bytes, 36, self.rdev);
         put_u64(&mut bytes, 40, self.size);
         put_u64(&mut bytes, 48, self.blocks);
-        for (at, time) in [(56, self.atime), (68, self.mtime), (80, self.ctime), (92, self.btime)] {
+        for (at, time) in [
+            (56, self.atime),
+            (68, self.mtime),
+            (80, self.ctime),
+            (92, self.btime),
+        ] {
             put_u64(&mut bytes, at, time.seconds as u64);
             put_u32(&mut bytes, at + 8, time.nanos);
         }
@@ -569,7 +644,12 @@ impl Inode {
         match &self.body {
             Body::None => {}
             Body::Inline(data) => {
-                assert!(data.len() <= BODY_LEN, "{} bytes in the body of {}", data.len(), self.ino);
+                assert!(
+                    data.len() <= BODY_LEN,
+                    "{} bytes in the body of {}",
+                    data.len(),
+                    self.ino
+                );
                 bytes[126] = 1;
                 put_u16(&mut bytes, 128, data.len() as u16);
                 bytes[BODY_AT..BODY_AT + data.len()].copy_from_slice(data);
@@ -595,7 +675,9 @@ impl Inode {
         at += self.attributes_inline.len();
         for record in &self.parents {
             let name = self.name_of(*record).map_or(&[][..], Bytes::as_ref);
-            let Some(free_space) = bytes.get_mut(at..=at + name.len()) else { break };
+            let Some(free_space) = bytes.get_mut(at..=at + name.len()) else {
+                break;
+            };
             free_space[0] = name.len() as u8;
             free_space[1..].copy_from_slice(name);
             at += 1 + name.len();
@@ -605,7 +687,12 @@ impl Inode {
 
     /// The tag of a block that this inode owns.
     pub fn tag(&self, kind: Kind, offset: u64) -> Tag {
-        Tag { kind, owner: self.ino.0, offset, birth: self.generation as u32 }
+        Tag {
+            kind,
+            owner: self.ino.0,
+            offset,
+            birth: self.generation as u32,
+        }
     }
 
     /// Writes the inode in its current state. The write comes after `after`.
@@ -615,7 +702,13 @@ impl Inode {
 
     /// Like `write`, but the inode comes after a file's data only if `after` says so.
     pub(crate) fn write_only_after(&self, tx: &mut Transaction<'_>, after: &[After]) -> WriteId {
-        tx.write(self.object(), self.ino.block(), self.encode(), self.tag(self.age.kind(), 0), after)
+        tx.write(
+            self.object(),
+            self.ino.block(),
+            self.encode(),
+            self.tag(self.age.kind(), 0),
+            after,
+        )
     }
 
     /// Whether no entry needs to lead to the inode, and no removal frees it.
@@ -625,7 +718,11 @@ impl Inode {
 
     /// Fails if the inode has one of these flags of `chattr`.
     pub(crate) fn refuse_if(&self, flags: u32) -> Result<()> {
-        if self.flags & flags == 0 { Ok(()) } else { Err(FsError::NotPermitted) }
+        if self.flags & flags == 0 {
+            Ok(())
+        } else {
+            Err(FsError::NotPermitted)
+        }
     }
 
     /// The root node of the inode's tree.
@@ -655,7 +752,11 @@ impl Rooted for Inode {
     }
 
     fn node_kind(&self) -> Kind {
-        if self.is_directory() { Kind::Directory } else { Kind::Extents }
+        if self.is_directory() {
+            Kind::Directory
+        } else {
+            Kind::Extents
+        }
     }
 
     fn root(&self) -> Result<&Node> {
@@ -673,20 +774,36 @@ impl Rooted for Inode {
     fn write_root(&self, after: &[After]) -> Write {
         // A new name or size must not overtake data that a program has overwritten before.
         let has_data = self.kind() == FileKind::File && matches!(self.body, Body::Tree(_));
-        let after = after.iter().copied().chain(has_data.then(|| After::DataOf(self.object()))).collect();
+        let after = after
+            .iter()
+            .copied()
+            .chain(has_data.then(|| After::DataOf(self.object())))
+            .collect();
         let (content, tag) = (Content::Data(self.encode()), self.tag(self.age.kind(), 0));
-        Write { block: self.home(), len: 1, object: self.object(), content, tag, class: WriteClass::Metadata, after }
+        Write {
+            block: self.home(),
+            len: 1,
+            object: self.object(),
+            content,
+            tag,
+            class: WriteClass::Metadata,
+            after,
+        }
     }
 }
 
-/// Decodes the names that follow the attributes, one for each parent record: its length, then its bytes. Damage here loses only
-/// names.
+/// Decodes the names that follow the attributes, one for each parent record: its length, then its
+/// bytes. Damage here loses only names.
 fn decode_names(bytes: Bytes, parents: &[Parent]) -> Vec<(u64, Bytes)> {
     let mut names = Vec::new();
     let mut at = 0;
     for record in parents {
-        let Some(len) = bytes.get(at).map(|len| usize::from(*len)) else { break };
-        let Some(name) = bytes.get(at + 1..at + 1 + len) else { break };
+        let Some(len) = bytes.get(at).map(|len| usize::from(*len)) else {
+            break;
+        };
+        let Some(name) = bytes.get(at + 1..at + 1 + len) else {
+            break;
+        };
         if check_name(name).is_ok() {
             names.push((record.hash, bytes.slice_ref(name)));
         }
@@ -703,10 +820,28 @@ mod tests {
     #[test]
     fn inodes_round_trip() {
         let ino = Ino(BlockNo::new(MirrorId(3), 99).pack());
-        for mode in [0o100_644, 0o040_755, 0o120_777, 0o020_600, 0o010_600, 0o140_600, 0o060_600] {
-            let mut inode = Inode::new(ino, 77, mode, 1, 2, Time { seconds: -5, nanos: 999_999_999 });
+        for mode in [
+            0o100_644, 0o040_755, 0o120_777, 0o020_600, 0o010_600, 0o140_600, 0o060_600,
+        ] {
+            let mut inode = Inode::new(
+                ino,
+                77,
+                mode,
+                1,
+                2,
+                Time {
+                    seconds: -5,
+                    nanos: 999_999_999,
+                },
+            );
             inode.attributes_inline = Bytes::from(vec![3; ATTRIBUTES_ALWAYS]);
-            inode.parents = (0..60).map(|i| Parent { dir: i, hash: i << 50, seq: i + 3 }).collect();
+            inode.parents = (0..60)
+                .map(|i| Parent {
+                    dir: i,
+                    hash: i << 50,
+                    seq: i + 3,
+                })
+                .collect();
             inode.overflow = (0..OVERFLOW_MAX as u64).collect();
             inode.links = 60;
             if let Body::Inline(data) = &mut inode.body {
@@ -714,9 +849,15 @@ mod tests {
             }
             let bytes = inode.encode();
             assert_eq!(Inode::decode(&bytes, ino).unwrap(), inode);
-            assert!(matches!(Inode::decode(&bytes, Ino(ino.0 + 1)), Err(FsError::Corrupt { .. })));
+            assert!(matches!(
+                Inode::decode(&bytes, Ino(ino.0 + 1)),
+                Err(FsError::Corrupt { .. })
+            ));
         }
-        assert_eq!(Inode::decode(&Bytes::from(vec![0; BLOCK_SIZE]), ino), Err(FsError::Stale));
+        assert_eq!(
+            Inode::decode(&Bytes::from(vec![0; BLOCK_SIZE]), ino),
+            Err(FsError::Stale)
+        );
     }
 
     #[test]
@@ -724,7 +865,14 @@ mod tests {
         let ino = Ino(BlockNo::new(MirrorId(3), 99).pack());
         let mut inode = Inode::new(ino, 77, 0o100_644, 1, 2, Time::default());
         for i in 0..20 {
-            inode.add_record(Parent { dir: i, hash: i << 50, seq: i }, &[b'a' + i as u8; 200]);
+            inode.add_record(
+                Parent {
+                    dir: i,
+                    hash: i << 50,
+                    seq: i,
+                },
+                &[b'a' + i as u8; 200],
+            );
         }
         let found = Inode::decode(&inode.encode(), ino).unwrap();
         assert_eq!(found.parents, inode.parents);
@@ -754,9 +902,19 @@ mod tests {
 
     #[test]
     fn damaged_link_counts_never_wrap() {
-        let damaged = Inode { links: u32::MAX, ..Inode::new(Ino(1), 77, 0o100_644, 1, 2, Time::default()) };
+        let damaged = Inode {
+            links: u32::MAX,
+            ..Inode::new(Ino(1), 77, 0o100_644, 1, 2, Time::default())
+        };
         let mut inode = Inode::decode(&damaged.encode(), damaged.ino).unwrap();
-        inode.add_record(Parent { dir: 1, hash: 2, seq: 3 }, b"name");
+        inode.add_record(
+            Parent {
+                dir: 1,
+                hash: 2,
+                seq: 3,
+            },
+            b"name",
+        );
         assert!(!inode.is_orphan());
     }
 }

@@ -1,12 +1,16 @@
-//! Keeps the blocks that snapshots see. Each commit passes here, so no operation knows about snapshots.
+//! Keeps the blocks that snapshots see. Each commit passes here, so no operation knows about
+//! snapshots.
 //!
 //! Invariants:
-//! - An overwrite comes after its record, and the record after its copy. An inode's own block is the first that gets a copy.
-//! - A freed block that a snapshot sees stays where it is. Its record takes the place of the free, with the same edges. An earlier
-//!   record could outlive a crash beside the live pointer, and its expiry would free live data.
+//! - An overwrite comes after its record, and the record after its copy. An inode's own block is
+//!   the first that gets a copy.
+//! - A freed block that a snapshot sees stays where it is. Its record takes the place of the free,
+//!   with the same edges. An earlier record could outlive a crash beside the live pointer, and its
+//!   expiry would free live data.
 //! - The newest version of a history's root implies the inode's pointer to it.
 //! - A freed inode that snapshots need becomes a *removed* one, and keeps its blocks.
-//! - Blocks to which a restore has returned old contents get their copies back before an overwrite, and stay after a free.
+//! - Blocks to which a restore has returned old contents get their copies back before an overwrite,
+//!   and stay after a free.
 
 use super::btree::{self, Rooted};
 use super::history::{History, Place, Record, marked_for};
@@ -18,7 +22,10 @@ use crate::planted::{self, Bug};
 use bytes::Bytes;
 use cluster::BlockNo;
 use cluster::config::{SnapshotPoint, Snapshots};
-use sld::{After, Block, Content, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
+use sld::{
+    After, Block, Content, DiskError, Extent, Kind, ObjectId, Operation, Tag, Write, WriteClass,
+    WriteId,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of tags in one request.
@@ -37,7 +44,8 @@ pub(super) struct Plan {
     own: Option<Record>,
     /// The old blocks below each write that overwrites some.
     copies: Vec<(usize, Record, Vec<Block>)>,
-    /// The keys of the records of returned blocks that get copies, each with the writes that overwrite such blocks.
+    /// The keys of the records of returned blocks that get copies, each with the writes that
+    /// overwrite such blocks.
     returned: BTreeMap<u64, Vec<usize>>,
     /// The old blocks among those that each write frees.
     stays: BTreeMap<usize, Vec<Record>>,
@@ -47,7 +55,10 @@ pub(super) struct Plan {
 }
 
 fn extent(write: &Write) -> Extent {
-    Extent { start: write.block, len: write.len }
+    Extent {
+        start: write.block,
+        len: write.len,
+    }
 }
 
 fn one(start: BlockNo) -> Extent {
@@ -56,7 +67,11 @@ fn one(start: BlockNo) -> Extent {
 
 /// Gives all versions of an inode in an operation this age.
 fn stamp(operation: &mut Operation, ino: Ino, age: Age) {
-    for write in operation.writes.iter_mut().filter(|write| write.block == ino.block()) {
+    for write in operation
+        .writes
+        .iter_mut()
+        .filter(|write| write.block == ino.block())
+    {
         if let Content::Data(block) = &mut write.content {
             *block = age.stamp(block);
         }
@@ -65,22 +80,55 @@ fn stamp(operation: &mut Operation, ino: Ino, age: Age) {
 
 impl Plan {
     /// The record for one old block, if a snapshot sees it.
-    fn record(&self, snapshots: &Snapshots, block: BlockNo, (tag, counter): (Tag, u64), place: Place) -> Option<Record> {
-        let is_content = !matches!(tag.kind, Kind::Free | Kind::History | Kind::Kept) && tag.owner == self.inode.ino.0;
+    fn record(
+        &self,
+        snapshots: &Snapshots,
+        block: BlockNo,
+        (tag, counter): (Tag, u64),
+        place: Place,
+    ) -> Option<Record> {
+        let is_content = !matches!(tag.kind, Kind::Free | Kind::History | Kind::Kept)
+            && tag.owner == self.inode.ino.0;
         let newest = snapshots.all.last()?.number;
         let last = self.age.until.map_or(newest, |until| until.min(newest));
-        let may_be_marked = place == Place::Stays && self.inode.flags & RETURNED != 0 && !planted::is(Bug::FreeIgnoresReturn);
-        let marked = Some(marked_for(self.inode.generation, tag)).filter(|marked| may_be_marked && *marked != SnapshotPoint(0));
-        let oldest = snapshots.first_to_see(counter).into_iter().chain(marked).min()?;
-        let first = snapshots.first_in(oldest.max(self.age.born.next())..=last)?.number;
-        is_content.then_some(Record { blocks: one(block), first, last, place, kind: tag.kind, offset: tag.offset })
+        let may_be_marked = place == Place::Stays
+            && self.inode.flags & RETURNED != 0
+            && !planted::is(Bug::FreeIgnoresReturn);
+        let marked = Some(marked_for(self.inode.generation, tag))
+            .filter(|marked| may_be_marked && *marked != SnapshotPoint(0));
+        let oldest = snapshots
+            .first_to_see(counter)
+            .into_iter()
+            .chain(marked)
+            .min()?;
+        let first = snapshots
+            .first_in(oldest.max(self.age.born.next())..=last)?
+            .number;
+        is_content.then_some(Record {
+            blocks: one(block),
+            first,
+            last,
+            place,
+            kind: tag.kind,
+            offset: tag.offset,
+        })
     }
 
     /// Adds the copy of one block that a write overwrites.
     fn add_copy(&mut self, at: usize, record: Record, data: Option<Block>) {
         // The copy gets its place later.
-        let record = Record { place: if data.is_some() { Place::Copy(BlockNo::default()) } else { Place::Lost }, ..record };
-        if let Some((_, last, all)) = self.copies.last_mut().filter(|(of, last, _)| *of == at && last.last == record.last)
+        let record = Record {
+            place: if data.is_some() {
+                Place::Copy(BlockNo::default())
+            } else {
+                Place::Lost
+            },
+            ..record
+        };
+        if let Some((_, last, all)) = self
+            .copies
+            .last_mut()
+            .filter(|(of, last, _)| *of == at && last.last == record.last)
             && last.absorb(&record)
         {
             all.extend(data);
@@ -95,8 +143,13 @@ impl Plan {
 }
 
 impl Transaction<'_> {
-    /// Gives the inodes of an operation their ages, notes their tenancies, and finds what it must keep and what it costs.
-    pub(super) async fn survey(&self, operation: &mut Operation, snapshots: &Snapshots) -> Result<(Vec<Plan>, Vec<Transfer>)> {
+    /// Gives the inodes of an operation their ages, notes their tenancies, and finds what it must
+    /// keep and what it costs.
+    pub(super) async fn survey(
+        &self,
+        operation: &mut Operation,
+        snapshots: &Snapshots,
+    ) -> Result<(Vec<Plan>, Vec<Transfer>)> {
         let owner = |write: &Write| match write.object {
             ObjectId::Inode(ino) if write.tag.kind != Kind::Super => Some(Ino(ino)),
             _ => None,
@@ -105,34 +158,76 @@ impl Transaction<'_> {
         let tenant = (!snapshots.tenancies.is_empty()).then(|| self.disk().life().0);
         operation.tenanted.clear();
         for ino in BTreeSet::from_iter(operation.writes.iter().filter_map(owner)) {
-            let last = operation.writes.iter().rev().find(|write| write.block == ino.block()).map(|write| write.content.clone());
+            let last = operation
+                .writes
+                .iter()
+                .rev()
+                .find(|write| write.block == ino.block())
+                .map(|write| write.content.clone());
             let is_new = self.has_allocated(ino.block());
-            let old = if is_new { None } else { self.stored_inode(ino, last.is_some()).await? };
-            let new = if let Some(Content::Data(block)) = &last { Some(&block[..]) } else { None };
+            let old = if is_new {
+                None
+            } else {
+                self.stored_inode(ino, last.is_some()).await?
+            };
+            let new = if let Some(Content::Data(block)) = &last {
+                Some(&block[..])
+            } else {
+                None
+            };
             if last.is_some() && snapshots.quota_file.is_some() {
-                Transfer::add(&mut transfers, old.as_deref().and_then(Payer::of), new.and_then(Payer::of));
+                Transfer::add(
+                    &mut transfers,
+                    old.as_deref().and_then(Payer::of),
+                    new.and_then(Payer::of),
+                );
             }
             if let Some(node) = tenant {
-                let projects = old.as_deref().into_iter().chain(new).filter_map(Payer::of).map(|(payer, _)| payer.project);
+                let projects = old
+                    .as_deref()
+                    .into_iter()
+                    .chain(new)
+                    .filter_map(Payer::of)
+                    .map(|(payer, _)| payer.project);
                 let tenanted = projects.filter(|project| snapshots.tenancies.has(node, *project));
-                operation.tenanted.extend(tenanted.map(|project| (ino.object(), project)));
+                operation
+                    .tenanted
+                    .extend(tenanted.map(|project| (ino.object(), project)));
             }
             match old {
                 Some(block) => plans.extend(self.plan(operation, ino, block, snapshots).await?),
-                // The snapshots must report a damaged inode that a repair replaces, and not omit it.
+                // The snapshots must report a damaged inode that a repair replaces, and not omit
+                // it.
                 None => {
-                    let born = if is_new { snapshots.made } else { SnapshotPoint(0) };
+                    let born = if is_new {
+                        snapshots.made
+                    } else {
+                        SnapshotPoint(0)
+                    };
                     let history = new.and_then(|block| Age::of(block).history);
-                    stamp(operation, ino, Age { history, born, since: snapshots.made, until: None });
+                    stamp(
+                        operation,
+                        ino,
+                        Age {
+                            history,
+                            born,
+                            since: snapshots.made,
+                            until: None,
+                        },
+                    );
                 }
             }
         }
         Ok((plans, transfers))
     }
 
-    /// The block of an inode before the operation. `None` if it is free, or if a repair replaces it.
+    /// The block of an inode before the operation. `None` if it is free, or if a repair replaces
+    /// it.
     async fn stored_inode(&self, ino: Ino, is_written: bool) -> Result<Option<Block>> {
-        match Source::disk(self.disk()).read(ino.object(), ino.block()).await {
+        match Source::disk(self.disk())
+            .read(ino.object(), ino.block())
+            .await
+        {
             Ok(block) => Ok(Inode::looks_like_one(&block).then_some(block)),
             Err(FsError::Disk(DiskError::NoSuchBlock(_))) => Ok(None),
             Err(error) if error.is_damage() && is_written => Ok(None),
@@ -141,54 +236,117 @@ impl Transaction<'_> {
     }
 
     /// Returns `None` if the operation only needs its stamps.
-    async fn plan(&self, operation: &mut Operation, ino: Ino, block: Block, snapshots: &Snapshots) -> Result<Option<Plan>> {
+    async fn plan(
+        &self,
+        operation: &mut Operation,
+        ino: Ino,
+        block: Block,
+        snapshots: &Snapshots,
+    ) -> Result<Option<Plan>> {
         let until = Age::of(&block).until;
-        // A revived inode counts as if it had always been there. No name leads to it in the snapshots since its removal.
-        let old = Age { until: until.filter(|_| self.revives != Some(ino)), ..Age::of(&block) };
+        // A revived inode counts as if it had always been there. No name leads to it in the
+        // snapshots since its removal.
+        let old = Age {
+            until: until.filter(|_| self.revives != Some(ino)),
+            ..Age::of(&block)
+        };
         let (block, has_returned) = (old.stamp(&block), Inode::flags_in(&block) & RETURNED != 0);
-        let own = || operation.writes.iter().enumerate().filter(|(_, write)| write.object == ino.object());
-        let seer = snapshots.first_in(old.since.next()..=snapshots.made).filter(|_| old.until.is_none()).map(|seer| seer.number);
-        let freed = own().find(|(_, write)| write.block == ino.block() && write.content == Content::Free).map(|(at, _)| at);
+        let own = || {
+            operation
+                .writes
+                .iter()
+                .enumerate()
+                .filter(|(_, write)| write.object == ino.object())
+        };
+        let seer = snapshots
+            .first_in(old.since.next()..=snapshots.made)
+            .filter(|_| old.until.is_none())
+            .map(|seer| seer.number);
+        let freed = own()
+            .find(|(_, write)| write.block == ino.block() && write.content == Content::Free)
+            .map(|(at, _)| at);
         let removal = freed.filter(|_| seer.is_some() || old.history.is_some());
         let is_counting = snapshots.counting().is_some();
         let changes = |write: &Write| match &write.content {
-            Content::Data(new) if write.block == ino.block() => differs_for_snapshots(&old.stamp(new), &block, is_counting),
+            Content::Data(new) if write.block == ino.block() => {
+                differs_for_snapshots(&old.stamp(new), &block, is_counting)
+            }
             _ => true,
         };
-        let is_changed = own().any(|(at, write)| freed.is_none_or(|freed| at < freed) && changes(write));
-        let age = if is_changed && old.until.is_none() { Age { since: snapshots.made, ..old } } else { old };
-        let newest = snapshots.all.last().map(|newest| newest.number).filter(|newest| *newest > old.born);
+        let is_changed =
+            own().any(|(at, write)| freed.is_none_or(|freed| at < freed) && changes(write));
+        let age = if is_changed && old.until.is_none() {
+            Age {
+                since: snapshots.made,
+                ..old
+            }
+        } else {
+            old
+        };
+        let newest = snapshots
+            .all
+            .last()
+            .map(|newest| newest.number)
+            .filter(|newest| *newest > old.born);
         let is_seen = is_changed && newest.is_some() && (freed.is_none() || removal.is_some());
-        let (overwritten, given_up) =
-            if is_seen { self.maybe_old(operation, ino, freed, has_returned) } else { Default::default() };
-        let own = seer.zip(newest).filter(|_| is_changed).map(|(first, last)| Record {
-            blocks: one(ino.block()),
-            first,
-            last,
-            place: Place::Lost,
-            kind: Kind::Inode,
-            offset: 0,
-        });
-        let needs_plan =
-            own.is_some() || removal.is_some() || !overwritten.is_empty() || !given_up.is_empty() || is_seen && has_returned;
-        let Some(inode) = needs_plan.then(|| Inode::decode(&block, ino).ok()).flatten() else {
+        let (overwritten, given_up) = if is_seen {
+            self.maybe_old(operation, ino, freed, has_returned)
+        } else {
+            Default::default()
+        };
+        let own = seer
+            .zip(newest)
+            .filter(|_| is_changed)
+            .map(|(first, last)| Record {
+                blocks: one(ino.block()),
+                first,
+                last,
+                place: Place::Lost,
+                kind: Kind::Inode,
+                offset: 0,
+            });
+        let needs_plan = own.is_some()
+            || removal.is_some()
+            || !overwritten.is_empty()
+            || !given_up.is_empty()
+            || is_seen && has_returned;
+        let Some(inode) = needs_plan
+            .then(|| Inode::decode(&block, ino).ok())
+            .flatten()
+        else {
             stamp(operation, ino, age);
             return Ok(None);
         };
         let (copies, returned, stays) = Default::default();
-        let mut plan = Plan { inode, block, age, until, own, copies, returned, stays, removal, history: None };
+        let mut plan = Plan {
+            inode,
+            block,
+            age,
+            until,
+            own,
+            copies,
+            returned,
+            stays,
+            removal,
+            history: None,
+        };
         if has_returned && !planted::is(Bug::OverwriteIgnoresReturn) {
             self.read_returned(&mut plan, operation, snapshots).await?;
         }
-        self.read_overwritten(&mut plan, &overwritten, snapshots).await?;
+        self.read_overwritten(&mut plan, &overwritten, snapshots)
+            .await?;
         for (at, blocks) in given_up {
             self.date_freed(&mut plan, at, blocks, snapshots).await?;
         }
         Ok(Some(plan))
     }
 
-    /// The blocks of an inode whose ages the disks must tell: those that writes overwrite, and those that they free.
-    #[allow(clippy::type_complexity, reason = "both lists pair a write's number with blocks")]
+    /// The blocks of an inode whose ages the disks must tell: those that writes overwrite, and
+    /// those that they free.
+    #[allow(
+        clippy::type_complexity,
+        reason = "both lists pair a write's number with blocks"
+    )]
     fn maybe_old(
         &self,
         operation: &Operation,
@@ -196,19 +354,40 @@ impl Transaction<'_> {
         end: Option<usize>,
         has_returned: bool,
     ) -> (Vec<(usize, BlockNo)>, Vec<(usize, Extent)>) {
-        let (mut overwritten, mut freed, mut written) = (Vec::new(), Vec::<(usize, Extent)>::new(), BTreeSet::new());
-        for (at, write) in operation.writes.iter().enumerate().take(end.unwrap_or(usize::MAX)) {
-            if write.object != ino.object() || write.block == ino.block() || write.class == WriteClass::FreshData {
+        let (mut overwritten, mut freed, mut written) =
+            (Vec::new(), Vec::<(usize, Extent)>::new(), BTreeSet::new());
+        for (at, write) in operation
+            .writes
+            .iter()
+            .enumerate()
+            .take(end.unwrap_or(usize::MAX))
+        {
+            if write.object != ino.object()
+                || write.block == ino.block()
+                || write.class == WriteClass::FreshData
+            {
                 continue;
             }
             // Returned blocks are old, although this node has written them.
             let is_any_old = has_returned && write.content == Content::Free;
-            let old = if is_any_old { vec![extent(write)] } else { self.disk().maybe_old(extent(write)) };
-            for block in old.into_iter().flat_map(Extent::blocks).filter(|block| !self.has_allocated(*block)) {
+            let old = if is_any_old {
+                vec![extent(write)]
+            } else {
+                self.disk().maybe_old(extent(write))
+            };
+            for block in old
+                .into_iter()
+                .flat_map(Extent::blocks)
+                .filter(|block| !self.has_allocated(*block))
+            {
                 match freed.last_mut() {
-                    _ if write.content != Content::Free => overwritten.extend(written.insert(block).then_some((at, block))),
+                    _ if write.content != Content::Free => {
+                        overwritten.extend(written.insert(block).then_some((at, block)))
+                    }
                     _ if written.contains(&block) => {}
-                    Some((of, run)) if *of == at && run.end() == block && run.len < TAGS_MAX => run.len += 1,
+                    Some((of, run)) if *of == at && run.end() == block && run.len < TAGS_MAX => {
+                        run.len += 1
+                    }
                     _ => freed.push((at, one(block))),
                 }
             }
@@ -216,11 +395,26 @@ impl Transaction<'_> {
         (overwritten, freed)
     }
 
-    async fn read_overwritten(&self, plan: &mut Plan, blocks: &[(usize, BlockNo)], snapshots: &Snapshots) -> Result<()> {
-        let reads = read_each(self.disk(), &Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
-        let unknown = Tag { kind: Kind::Data, owner: plan.inode.ino.0, ..Tag::default() };
+    async fn read_overwritten(
+        &self,
+        plan: &mut Plan,
+        blocks: &[(usize, BlockNo)],
+        snapshots: &Snapshots,
+    ) -> Result<()> {
+        let reads = read_each(
+            self.disk(),
+            &Vec::from_iter(blocks.iter().map(|(_, block)| *block)),
+        )
+        .await?;
+        let unknown = Tag {
+            kind: Kind::Data,
+            owner: plan.inode.ino.0,
+            ..Tag::default()
+        };
         for ((at, block), read) in blocks.iter().zip(reads) {
-            let dated = read.as_ref().map_or((unknown, 0), |read| (read.tag, read.version.counter()));
+            let dated = read
+                .as_ref()
+                .map_or((unknown, 0), |read| (read.tag, read.version.counter()));
             if let Some(record) = plan.record(snapshots, *block, dated, Place::Lost) {
                 plan.add_copy(*at, record, read.ok().map(|read| read.data));
             }
@@ -229,10 +423,19 @@ impl Transaction<'_> {
     }
 
     /// Plans copies for the whole records of the returned blocks that an operation overwrites.
-    async fn read_returned(&self, plan: &mut Plan, operation: &Operation, snapshots: &Snapshots) -> Result<()> {
-        let Some(history) = History::of(self.source(), &plan.inode).await? else { return Ok(()) };
+    async fn read_returned(
+        &self,
+        plan: &mut Plan,
+        operation: &Operation,
+        snapshots: &Snapshots,
+    ) -> Result<()> {
+        let Some(history) = History::of(self.source(), &plan.inode).await? else {
+            return Ok(());
+        };
         let object = plan.inode.object();
-        let overwrites = |(_, write): &(usize, &Write)| (write.object, write.class) == (object, WriteClass::OverwrittenData);
+        let overwrites = |(_, write): &(usize, &Write)| {
+            (write.object, write.class) == (object, WriteClass::OverwrittenData)
+        };
         for (at, write) in operation.writes.iter().enumerate().filter(overwrites) {
             for (key, record) in history.overlapping(self.source(), extent(write)).await? {
                 if record.place != Place::Returned || !record.is_needed(snapshots) {
@@ -244,9 +447,19 @@ impl Transaction<'_> {
                     continue;
                 }
                 let blocks = Vec::from_iter(record.blocks.blocks());
-                for ((block, n), read) in blocks.iter().zip(0..).zip(read_each(self.disk(), &blocks).await?) {
-                    let data = read.ok().filter(|read| marked_for(plan.inode.generation, read.tag) == record.first);
-                    let record = Record { blocks: one(*block), offset: record.offset.wrapping_add(n), ..record };
+                for ((block, n), read) in blocks
+                    .iter()
+                    .zip(0..)
+                    .zip(read_each(self.disk(), &blocks).await?)
+                {
+                    let data = read
+                        .ok()
+                        .filter(|read| marked_for(plan.inode.generation, read.tag) == record.first);
+                    let record = Record {
+                        blocks: one(*block),
+                        offset: record.offset.wrapping_add(n),
+                        ..record
+                    };
                     plan.add_copy(at, record, data.map(|read| read.data));
                 }
             }
@@ -254,17 +467,29 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    async fn date_freed(&self, plan: &mut Plan, at: usize, blocks: Extent, snapshots: &Snapshots) -> Result<()> {
+    async fn date_freed(
+        &self,
+        plan: &mut Plan,
+        at: usize,
+        blocks: Extent,
+        snapshots: &Snapshots,
+    ) -> Result<()> {
         let tags = match self.disk().dated_tags(blocks).await.map_err(FsError::from) {
             // A block that stays in vain only waits for its snapshots.
             Err(error) if error.is_damage() => {
-                let tag = Tag { kind: Kind::Data, owner: plan.inode.ino.0, ..Tag::default() };
+                let tag = Tag {
+                    kind: Kind::Data,
+                    owner: plan.inode.ino.0,
+                    ..Tag::default()
+                };
                 (0..blocks.len).map(|n| (tag.nth(n), 0)).collect()
             }
             tags => tags?,
         };
         for (block, dated) in blocks.blocks().zip(tags) {
-            let Some(record) = plan.record(snapshots, block, dated, Place::Stays) else { continue };
+            let Some(record) = plan.record(snapshots, block, dated, Place::Stays) else {
+                continue;
+            };
             let records = plan.stays.entry(at).or_default();
             if !records.last_mut().is_some_and(|last| last.absorb(&record)) {
                 records.push(record);
@@ -274,18 +499,34 @@ impl Transaction<'_> {
     }
 
     /// Builds the operation anew within this transaction, with the additions of the plans.
-    pub(super) async fn rebuild(&mut self, original: &Operation, mut plans: Vec<Plan>, made: SnapshotPoint) -> Result<()> {
+    pub(super) async fn rebuild(
+        &mut self,
+        original: &Operation,
+        mut plans: Vec<Plan>,
+        made: SnapshotPoint,
+    ) -> Result<()> {
         let mut before: BTreeMap<usize, Vec<After>> = BTreeMap::new();
         for plan in plans.iter_mut().filter(|plan| plan.needs_history()) {
             self.open_history(plan).await?;
             for (at, record, data) in std::mem::take(&mut plan.copies) {
                 let records = self.copy(plan, record, &data).await?;
-                before.entry(at).or_default().extend(records.into_iter().filter(|_| !planted::is(Bug::OverwriteBeforeRecord)));
+                before.entry(at).or_default().extend(
+                    records
+                        .into_iter()
+                        .filter(|_| !planted::is(Bug::OverwriteBeforeRecord)),
+                );
             }
             for (key, writes) in std::mem::take(&mut plan.returned) {
-                let (history, copies) = (plan.history.as_mut().ok_or(FsError::Stale)?, before.entry(writes[0]).or_default());
-                let gone = btree::remove(self, history, key, copies).await?.map(After::Write);
-                writes.into_iter().for_each(|at| before.entry(at).or_default().extend(gone));
+                let (history, copies) = (
+                    plan.history.as_mut().ok_or(FsError::Stale)?,
+                    before.entry(writes[0]).or_default(),
+                );
+                let gone = btree::remove(self, history, key, copies)
+                    .await?
+                    .map(After::Write);
+                writes
+                    .into_iter()
+                    .for_each(|at| before.entry(at).or_default().extend(gone));
             }
         }
         let mut ids: Vec<Vec<WriteId>> = Vec::with_capacity(original.writes.len());
@@ -297,13 +538,25 @@ impl Transaction<'_> {
                     other => after.push(*other),
                 }
             }
-            let write = Write { after, ..write.clone() };
-            ids.push(match plans.iter_mut().find(|plan| plan.inode.object() == write.object) {
-                Some(plan) => self.replace(plan, at, write, made).await?,
-                None => vec![self.push(write)],
-            });
+            let write = Write {
+                after,
+                ..write.clone()
+            };
+            ids.push(
+                match plans
+                    .iter_mut()
+                    .find(|plan| plan.inode.object() == write.object)
+                {
+                    Some(plan) => self.replace(plan, at, write, made).await?,
+                    None => vec![self.push(write)],
+                },
+            );
         }
-        if original.writes.iter().all(|write| write.class == WriteClass::Expendable) {
+        if original
+            .writes
+            .iter()
+            .all(|write| write.class == WriteClass::Expendable)
+        {
             (0..self.len()).for_each(|write| self.classify(WriteId(write), WriteClass::Expendable));
         }
         Ok(())
@@ -315,20 +568,39 @@ impl Transaction<'_> {
         let is_new = plan.history.is_none();
         if is_new {
             let home = self.alloc(Some(plan.inode.ino.block()), 1).await?.start;
-            (plan.history, plan.age.history) = (Some(History::empty(&plan.inode, home)), Some(home));
+            (plan.history, plan.age.history) =
+                (Some(History::empty(&plan.inode, home)), Some(home));
         }
         let mut after = Vec::new();
         if let Some(record) = plan.own {
             let old = [plan.block.clone()];
             after = self.copy(plan, record, &old).await?;
         }
-        let Some(history) = plan.history.as_ref().filter(|_| is_new || plan.own.is_some()) else { return Ok(()) };
+        let Some(history) = plan
+            .history
+            .as_ref()
+            .filter(|_| is_new || plan.own.is_some())
+        else {
+            return Ok(());
+        };
         if after.is_empty() {
             after.push(After::Write(self.push(history.write_root(&[]))));
         }
         // A removed inode must not return before its entry.
-        let (Plan { inode, block, .. }, age) = (&*plan, Age { until: plan.until, ..plan.age });
-        let pointer = self.write(inode.object(), inode.ino.block(), age.stamp(block), inode.tag(age.kind(), 0), &after);
+        let (Plan { inode, block, .. }, age) = (
+            &*plan,
+            Age {
+                until: plan.until,
+                ..plan.age
+            },
+        );
+        let pointer = self.write(
+            inode.object(),
+            inode.ino.block(),
+            age.stamp(block),
+            inode.tag(age.kind(), 0),
+            &after,
+        );
         if is_new && !planted::is(Bug::RecordBeforePointer) {
             self.push(history.write_root(&[After::Write(pointer)]));
         }
@@ -336,7 +608,12 @@ impl Transaction<'_> {
     }
 
     /// Writes copies of blocks, and their records. Returns the edges to the records.
-    async fn copy(&mut self, plan: &mut Plan, mut rest: Record, mut data: &[Block]) -> Result<Vec<After>> {
+    async fn copy(
+        &mut self,
+        plan: &mut Plan,
+        mut rest: Record,
+        mut data: &[Block],
+    ) -> Result<Vec<After>> {
         let (ino, mut edges) = (plan.inode.ino, Vec::new());
         let history = plan.history.as_mut().ok_or(FsError::Stale)?;
         if data.is_empty() {
@@ -346,31 +623,64 @@ impl Transaction<'_> {
             // Beside its inode, a copy and its record need only one flush.
             let place = match data.len() {
                 1 => self.alloc(Some(ino.block()), 1).await?,
-                count => self.alloc_data(ino.block(), Some(ino.block()), count as u32).await?,
+                count => {
+                    self.alloc_data(ino.block(), Some(ino.block()), count as u32)
+                        .await?
+                }
             };
-            let record = Record { blocks: Extent { len: place.len, ..rest.blocks }, place: Place::Copy(place.start), ..rest };
+            let record = Record {
+                blocks: Extent {
+                    len: place.len,
+                    ..rest.blocks
+                },
+                place: Place::Copy(place.start),
+                ..rest
+            };
             let (blocks, tag) = record.owned(ino).ok_or(FsError::Stale)?;
             let content = Content::Data(Bytes::from(data[..place.len as usize].concat()));
             let (object, class) = (ino.object(), WriteClass::FreshData);
-            let copy = self.push(Write { block: blocks.start, len: blocks.len, object, content, tag, class, after: Vec::new() });
-            let after = Vec::from_iter((!planted::is(Bug::RecordBeforeCopy)).then_some(After::Write(copy)));
+            let copy = self.push(Write {
+                block: blocks.start,
+                len: blocks.len,
+                object,
+                content,
+                tag,
+                class,
+                after: Vec::new(),
+            });
+            let after =
+                Vec::from_iter((!planted::is(Bug::RecordBeforeCopy)).then_some(After::Write(copy)));
             edges.push(After::Write(history.add(self, &record, &after).await?));
             data = &data[place.len as usize..];
-            (rest.blocks.start, rest.offset) = (record.blocks.end(), rest.offset.wrapping_add(place.len.into()));
+            (rest.blocks.start, rest.offset) = (
+                record.blocks.end(),
+                rest.offset.wrapping_add(place.len.into()),
+            );
         }
         Ok(edges)
     }
 
     /// Adds the writes that take the place of an original one.
-    async fn replace(&mut self, plan: &mut Plan, at: usize, mut write: Write, made: SnapshotPoint) -> Result<Vec<WriteId>> {
+    async fn replace(
+        &mut self,
+        plan: &mut Plan,
+        at: usize,
+        mut write: Write,
+        made: SnapshotPoint,
+    ) -> Result<Vec<WriteId>> {
         if plan.removal.is_some_and(|removal| removal < at) && write.content == Content::Free {
             return Ok(Vec::new());
         }
         if plan.removal == Some(at) {
             plan.age.until = Some(made);
-            (write.content, write.tag) = (Content::Data(plan.block.clone()), plan.inode.tag(Kind::Removed, 0));
+            (write.content, write.tag) = (
+                Content::Data(plan.block.clone()),
+                plan.inode.tag(Kind::Removed, 0),
+            );
         }
-        if let (Content::Data(block), true) = (&mut write.content, write.block == plan.inode.ino.block()) {
+        if let (Content::Data(block), true) =
+            (&mut write.content, write.block == plan.inode.ino.block())
+        {
             *block = plan.age.stamp(block);
             plan.block = block.clone();
         }
@@ -380,16 +690,32 @@ impl Transaction<'_> {
         let (mut ids, mut next) = (Vec::new(), write.block);
         let mut free_until = |tx: &mut Self, blocks: Extent| {
             let len = blocks.start.index - next.index;
-            let free = (len > 0).then(|| tx.push(Write { block: next, len, ..write.clone() }));
+            let free = (len > 0).then(|| {
+                tx.push(Write {
+                    block: next,
+                    len,
+                    ..write.clone()
+                })
+            });
             next = blocks.end();
             free
         };
         for record in &records {
             ids.extend(free_until(self, record.blocks));
-            let after = if planted::is(Bug::RecordBeforeUnlink) { &[][..] } else { &write.after };
+            let after = if planted::is(Bug::RecordBeforeUnlink) {
+                &[][..]
+            } else {
+                &write.after
+            };
             ids.push(history.add(self, record, after).await?);
         }
-        ids.extend(free_until(self, Extent { start: extent(&write).end(), len: 0 }));
+        ids.extend(free_until(
+            self,
+            Extent {
+                start: extent(&write).end(),
+                len: 0,
+            },
+        ));
         ids.dedup();
         Ok(ids)
     }

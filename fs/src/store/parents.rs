@@ -1,13 +1,13 @@
 //! Parent records of an inode. The first ones are inline, the others in overflow blocks.
 //!
-//! A change of an overflow block writes a new block and never modifies the old one in place. So the write of the inode
-//! stays the only commit point.
+//! A change of an overflow block writes a new block and never modifies the old one in place. So the
+//! write of the inode stays the only commit point.
 //!
 //! Excludes: when records are added and removed (`ops`).
 
 use super::format::{
-    OVERFLOW_AT, OVERFLOW_MAX, OVERFLOW_PARENTS, PARENT_LEN, PARENTS_INLINE, check_header, get_u16, get_u64, magic, put_header,
-    put_u16, put_u64,
+    OVERFLOW_AT, OVERFLOW_MAX, OVERFLOW_PARENTS, PARENT_LEN, PARENTS_INLINE, check_header, get_u16,
+    get_u64, magic, put_header, put_u16, put_u64,
 };
 use super::inode::{Inode, Parent};
 use super::transaction::{Source, Transaction};
@@ -26,14 +26,23 @@ pub struct Change {
 }
 
 /// Reads an overflow block.
-pub(crate) async fn overflow(source: Source<'_>, inode: &Inode, block: BlockNo) -> Result<Vec<Parent>> {
+pub(crate) async fn overflow(
+    source: Source<'_>,
+    inode: &Inode,
+    block: BlockNo,
+) -> Result<Vec<Parent>> {
     let bytes = source.read(inode.object(), block).await?;
     check_header(&bytes, magic::PARENTS, block)?;
     let count = usize::from(get_u16(&bytes, 32));
-    if get_u64(&bytes, 16) != inode.ino.0 || get_u64(&bytes, 24) != inode.generation || count > OVERFLOW_PARENTS {
+    if get_u64(&bytes, 16) != inode.ino.0
+        || get_u64(&bytes, 24) != inode.generation
+        || count > OVERFLOW_PARENTS
+    {
         return Err(FsError::corrupt(block, "parent records of another inode"));
     }
-    Ok((0..count).map(|i| Parent::get(&bytes, OVERFLOW_AT + i * PARENT_LEN)).collect())
+    Ok((0..count)
+        .map(|i| Parent::get(&bytes, OVERFLOW_AT + i * PARENT_LEN))
+        .collect())
 }
 
 /// All parent records of an inode.
@@ -51,14 +60,21 @@ pub(crate) async fn contains(source: Source<'_>, inode: &Inode, record: Parent) 
         return Ok(true);
     }
     for block in &inode.overflow {
-        if overflow(source, inode, BlockNo::unpack(*block)).await?.contains(&record) {
+        if overflow(source, inode, BlockNo::unpack(*block))
+            .await?
+            .contains(&record)
+        {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-async fn write_overflow(tx: &mut Transaction<'_>, inode: &Inode, records: &[Parent]) -> Result<(u64, After)> {
+async fn write_overflow(
+    tx: &mut Transaction<'_>,
+    inode: &Inode,
+    records: &[Parent],
+) -> Result<(u64, After)> {
     let block = tx.alloc(Some(inode.ino.block()), 1).await?.start;
     let mut bytes = vec![0; BLOCK_SIZE];
     put_header(&mut bytes, magic::PARENTS, Kind::Attribute, block);
@@ -77,7 +93,12 @@ async fn write_overflow(tx: &mut Transaction<'_>, inode: &Inode, records: &[Pare
 ///
 /// # Errors
 /// `TooManyLinks`, `NoSpace`, those of the disk.
-pub(crate) async fn add(tx: &mut Transaction<'_>, inode: &mut Inode, record: Parent, name: &[u8]) -> Result<Change> {
+pub(crate) async fn add(
+    tx: &mut Transaction<'_>,
+    inode: &mut Inode,
+    record: Parent,
+    name: &[u8],
+) -> Result<Change> {
     let mut change = Change::default();
     if inode.parents.len() < PARENTS_INLINE && inode.has_space_for_record() {
         inode.add_record(record, name);
@@ -107,8 +128,13 @@ pub(crate) async fn add(tx: &mut Transaction<'_>, inode: &mut Inode, record: Par
     Ok(change)
 }
 
-/// Removes a record. The caller must write the inode. Returns `None` if the inode does not have the record.
-pub(crate) async fn remove(tx: &mut Transaction<'_>, inode: &mut Inode, record: Parent) -> Result<Option<Change>> {
+/// Removes a record. The caller must write the inode. Returns `None` if the inode does not have the
+/// record.
+pub(crate) async fn remove(
+    tx: &mut Transaction<'_>,
+    inode: &mut Inode,
+    record: Parent,
+) -> Result<Option<Change>> {
     let mut change = Change::default();
     if let Some(index) = inode.parents.iter().position(|r| *r == record) {
         inode.parents.swap_remove(index);
@@ -118,7 +144,9 @@ pub(crate) async fn remove(tx: &mut Transaction<'_>, inode: &mut Inode, record: 
     for index in 0..inode.overflow.len() {
         let old = BlockNo::unpack(inode.overflow[index]);
         let mut records = overflow(tx.source(), inode, old).await?;
-        let Some(at) = records.iter().position(|r| *r == record) else { continue };
+        let Some(at) = records.iter().position(|r| *r == record) else {
+            continue;
+        };
         records.swap_remove(at);
         if records.is_empty() {
             inode.overflow.remove(index);

@@ -1,6 +1,7 @@
 //! The processes of this node that may change a replica.
 //!
-//! Invariant: a process stays in the table until it has ended. After a promotion it would otherwise count as an ordinary program.
+//! Invariant: a process stays in the table until it has ended. After a promotion it would otherwise
+//! count as an ordinary program.
 
 use cluster::VecMap;
 use cluster::config::RoleChanges;
@@ -30,6 +31,9 @@ impl Receivers {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        self.0.0.write().retain(|process, changes| (*process, *changes) != (self.1, self.2));
+        self.0
+            .0
+            .write()
+            .retain(|process, changes| (*process, *changes) != (self.1, self.2));
     }
 }

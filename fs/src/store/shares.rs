@@ -1,7 +1,7 @@
 //! Spends this node's shares of the quotas in memory. Each commit passes here.
 //!
-//! Invariant: for each account, the unsettled change and the space that is left never add up to more than the share in the quota
-//! file.
+//! Invariant: for each account, the unsettled change and the space that is left never add up to
+//! more than the share in the quota file.
 //!
 //! Excludes: how the node gets and settles shares (`quota`).
 
@@ -30,7 +30,10 @@ pub(crate) struct Unsettled {
 }
 
 /// Adds a part to a sum that belongs to one count. That of an earlier count is void.
-pub(crate) fn add_recent(sum: &mut (SnapshotPoint, Amount), (count, part): (SnapshotPoint, Amount)) {
+pub(crate) fn add_recent(
+    sum: &mut (SnapshotPoint, Amount),
+    (count, part): (SnapshotPoint, Amount),
+) {
     if count > sum.0 {
         *sum = (count, Amount::ZERO);
     }
@@ -42,7 +45,8 @@ pub(crate) fn add_recent(sum: &mut (SnapshotPoint, Amount), (count, part): (Snap
 #[derive(Debug, Default)]
 pub(crate) struct Local {
     pub(crate) unsettled: Unsettled,
-    /// The space that this node may still use, and the project around the account. `None` until the quota file has told both.
+    /// The space that this node may still use, and the project around the account. `None` until the
+    /// quota file has told both.
     pub(crate) terms: Option<(Amount, u32)>,
 }
 
@@ -50,11 +54,13 @@ pub(crate) struct Local {
 pub(crate) struct State {
     pub(crate) life: Life,
     pub(crate) accounts: BTreeMap<Who, Local>,
-    /// The recent refusals. They outlive a recall, or two nodes at a limit would recall each other without a pause.
+    /// The recent refusals. They outlive a recall, or two nodes at a limit would recall each other
+    /// without a pause.
     pub(crate) refused: BTreeMap<Who, Instant>,
     /// The time of the last change, if the quota file may have a slot of this node.
     pub(crate) slot: Option<Instant>,
-    /// Whether reductions pass without a share, because the quota file is damaged or cannot grow. A count must then follow.
+    /// Whether reductions pass without a share, because the quota file is damaged or cannot grow. A
+    /// count must then follow.
     pub(crate) is_lax: bool,
 }
 
@@ -62,7 +68,11 @@ impl State {
     /// Forgets all of an earlier incarnation. A count will find its changes.
     pub(crate) fn follow(&mut self, life: Life) -> &mut State {
         if self.life < life {
-            *self = State { life, is_lax: self.is_lax, ..State::default() };
+            *self = State {
+                life,
+                is_lax: self.is_lax,
+                ..State::default()
+            };
         }
         self
     }
@@ -70,10 +80,13 @@ impl State {
     /// The changes of a demand, if this node's shares cover them.
     pub(crate) fn cover(&self, demand: &Demand) -> Result<Option<BTreeMap<Who, Amount>>> {
         let terms = |who| self.accounts.get(&who).and_then(|local| local.terms);
-        let Some(changes) = demand.changes(|project| Some(terms(Who::Project(project))?.1)) else { return Ok(None) };
+        let Some(changes) = demand.changes(|project| Some(terms(Who::Project(project))?.1)) else {
+            return Ok(None);
+        };
         let mut is_covered = true;
         for (who, change) in &changes {
-            let is_short = terms(*who).is_none_or(|(free_space, _)| demand.is_limited && change.exceeds(free_space));
+            let is_short = terms(*who)
+                .is_none_or(|(free_space, _)| demand.is_limited && change.exceeds(free_space));
             if is_short && terms(*who).is_some() && self.has_refused(*who) {
                 return Err(FsError::OverQuota);
             }
@@ -83,12 +96,16 @@ impl State {
     }
 
     pub(crate) fn has_refused(&self, who: Who) -> bool {
-        self.refused.get(&who).is_some_and(|at| at.elapsed() < REFUSAL)
+        self.refused
+            .get(&who)
+            .is_some_and(|at| at.elapsed() < REFUSAL)
     }
 
     pub(crate) fn refuse(&mut self, accounts: Vec<Who>) {
         self.refused.retain(|_, at| at.elapsed() < REFUSAL);
-        accounts.into_iter().for_each(|who| _ = self.refused.entry(who).or_insert_with(Instant::now));
+        accounts
+            .into_iter()
+            .for_each(|who| _ = self.refused.entry(who).or_insert_with(Instant::now));
     }
 
     pub(crate) fn settled(&mut self, who: Who, part: Unsettled) {
@@ -102,7 +119,8 @@ impl State {
 #[derive(Default)]
 pub(crate) struct Shares {
     pub(crate) state: Mutex<State>,
-    /// Held by the task that talks to the quota file. Never held during a recall, because two nodes may recall each other.
+    /// Held by the task that talks to the quota file. Never held during a recall, because two nodes
+    /// may recall each other.
     pub(crate) exclusive: tokio::sync::Mutex<()>,
     pub(crate) recall: OnceLock<Recall>,
 }
@@ -117,22 +135,40 @@ impl Shares {
         is_limited: bool,
         commit: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let (mut state, demand) = (self.state.lock(), Demand { transfers, is_limited });
+        let (mut state, demand) = (
+            self.state.lock(),
+            Demand {
+                transfers,
+                is_limited,
+            },
+        );
         let Some(changes) = state.follow(life).cover(&demand)? else {
-            return if state.is_lax && demand.only_reduces() { commit() } else { Err(FsError::NeedsShare(demand.into())) };
+            return if state.is_lax && demand.only_reduces() {
+                commit()
+            } else {
+                Err(FsError::NeedsShare(demand.into()))
+            };
         };
         commit()?;
         state.slot = Some(Instant::now());
         for (who, change) in changes {
             let local = state.accounts.entry(who).or_default();
             local.unsettled.all = local.unsettled.all + change;
-            counting.into_iter().for_each(|count| add_recent(&mut local.unsettled.recent, (count, change)));
-            local.terms = local.terms.map(|(free_space, parent)| (free_space - change, parent));
+            counting
+                .into_iter()
+                .for_each(|count| add_recent(&mut local.unsettled.recent, (count, change)));
+            local.terms = local
+                .terms
+                .map(|(free_space, parent)| (free_space - change, parent));
         }
         Ok(())
     }
 
     pub(crate) fn unsettled(&self, who: Who) -> Amount {
-        self.state.lock().accounts.get(&who).map_or(Amount::ZERO, |local| local.unsettled.all)
+        self.state
+            .lock()
+            .accounts
+            .get(&who)
+            .map_or(Amount::ZERO, |local| local.unsettled.all)
     }
 }

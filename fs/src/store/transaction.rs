@@ -1,7 +1,8 @@
 //! `Transaction`: collects the changes of one file operation.
 //!
-//! It wraps the disk's [`Operation`]. Reads through it see its own newest contents. Consecutive writes of one block become
-//! one write. If a transaction is dropped without a commit, it releases the blocks that it has allocated.
+//! It wraps the disk's [`Operation`]. Reads through it see its own newest contents. Consecutive
+//! writes of one block become one write. If a transaction is dropped without a commit, it releases
+//! the blocks that it has allocated.
 //!
 //! Its commit keeps the blocks that snapshots see (`keep`), and charges the quotas.
 //!
@@ -16,13 +17,14 @@ use bytes::Bytes;
 use cluster::BlockNo;
 use cluster::config::Snapshots;
 use sld::{
-    After, Block, BlockRead, Content, Disk, DiskError, EarlyData, Extent, InWindow, ObjectId, Operation, Tag, Use, Write,
-    WriteClass, WriteId, ZEROS,
+    After, Block, BlockRead, Content, Disk, DiskError, EarlyData, Extent, InWindow, ObjectId,
+    Operation, Tag, Use, Write, WriteClass, WriteId, ZEROS,
 };
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Where operations read blocks from: the disk, or the disk with the changes of a transaction on top.
+/// Where operations read blocks from: the disk, or the disk with the changes of a transaction on
+/// top.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
     disk: &'a dyn Disk,
@@ -62,8 +64,13 @@ pub(crate) async fn read_each(
     disk: &dyn Disk,
     blocks: &[BlockNo],
 ) -> std::result::Result<Vec<std::result::Result<BlockRead, DiskError>>, DiskError> {
-    let is_local = |error: &DiskError| matches!(error, DiskError::Corrupt(_) | DiskError::NoSuchBlock(_));
-    match if blocks.is_empty() { Ok(Vec::new()) } else { disk.stored(blocks).await } {
+    let is_local =
+        |error: &DiskError| matches!(error, DiskError::Corrupt(_) | DiskError::NoSuchBlock(_));
+    match if blocks.is_empty() {
+        Ok(Vec::new())
+    } else {
+        disk.stored(blocks).await
+    } {
         Err(error) if is_local(&error) => {}
         reads => return Ok(reads?.into_iter().map(Ok).collect()),
     }
@@ -71,7 +78,8 @@ pub(crate) async fn read_each(
     for block in blocks {
         match disk.stored(&[*block]).await {
             Err(error) if !is_local(&error) => return Err(error),
-            read => reads.push(read.and_then(|mut read| read.pop().ok_or(DiskError::NoSuchBlock(*block)))),
+            read => reads
+                .push(read.and_then(|mut read| read.pop().ok_or(DiskError::NoSuchBlock(*block)))),
         }
     }
     Ok(reads)
@@ -81,7 +89,8 @@ pub(crate) async fn read_each(
 pub struct Transaction<'a> {
     disk: &'a dyn Disk,
     op: Operation,
-    /// Only the first block of a run is listed. No operation reads a run that it has written, reserved or freed.
+    /// Only the first block of a run is listed. No operation reads a run that it has written,
+    /// reserved or freed.
     newest: BTreeMap<BlockNo, WriteId>,
     allocated: Vec<Extent>,
     has_fetched: AtomicBool,
@@ -106,8 +115,8 @@ pub(crate) enum Duty {
     Removal,
     /// It only keeps old blocks, because the quota file may be damaged too. A count follows.
     Repair,
-    /// It changes only blocks that no snapshot sees and no quota counts. It may take the last free blocks, because removals need the
-    /// quota file.
+    /// It changes only blocks that no snapshot sees and no quota counts. It may take the last free
+    /// blocks, because removals need the quota file.
     Bare,
 }
 
@@ -129,9 +138,14 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// A transaction of a mounted file system, with the features of its superblock. Its commit spends the shares of the quotas,
-    /// and follows the rules of the call.
-    pub(crate) fn charged(disk: &'a dyn Disk, features: u64, shares: &'a Shares, call: Option<&'a Call>) -> Self {
+    /// A transaction of a mounted file system, with the features of its superblock. Its commit
+    /// spends the shares of the quotas, and follows the rules of the call.
+    pub(crate) fn charged(
+        disk: &'a dyn Disk,
+        features: u64,
+        shares: &'a Shares,
+        call: Option<&'a Call>,
+    ) -> Self {
         let mut tx = Transaction::new(disk);
         (tx.features, tx.shares, tx.call) = (features, Some(shares), call);
         if call.is_some_and(|call| call.is_restore) {
@@ -146,7 +160,9 @@ impl<'a> Transaction<'a> {
 
     /// Whether this transaction has allocated a block.
     pub(super) fn has_allocated(&self, block: BlockNo) -> bool {
-        self.allocated.iter().any(|extent| (extent.start..extent.end()).contains(&block))
+        self.allocated
+            .iter()
+            .any(|extent| (extent.start..extent.end()).contains(&block))
     }
 
     /// The features of the file system that the transaction may use.
@@ -167,12 +183,18 @@ impl<'a> Transaction<'a> {
     /// A source that sees this transaction's changes.
     #[must_use]
     pub fn source(&self) -> Source<'_> {
-        Source { disk: self.disk, tx: Some(self) }
+        Source {
+            disk: self.disk,
+            tx: Some(self),
+        }
     }
 
     /// The newest contents that this transaction gives a block.
     pub fn latest(&self, block: BlockNo) -> Option<&Content> {
-        self.newest.get(&block).and_then(|id| self.op.writes.get(id.0)).map(|w| &w.content)
+        self.newest
+            .get(&block)
+            .and_then(|id| self.op.writes.get(id.0))
+            .map(|w| &w.content)
     }
 
     /// The newest write of a block in this transaction.
@@ -203,27 +225,46 @@ impl<'a> Transaction<'a> {
         self.op.writes.len()
     }
 
-    /// Allocates up to `count` contiguous free blocks for structures. The disk gets them back if the transaction is dropped
-    /// uncommitted.
+    /// Allocates up to `count` contiguous free blocks for structures. The disk gets them back if
+    /// the transaction is dropped uncommitted.
     pub(crate) async fn alloc(&mut self, near: Option<BlockNo>, count: u32) -> Result<Extent> {
         self.alloc_for(Use::Meta, near, near, count).await
     }
 
     /// Like `alloc`, for data of the file in the block `inode`.
-    pub(crate) async fn alloc_data(&mut self, inode: BlockNo, near: Option<BlockNo>, count: u32) -> Result<Extent> {
+    pub(crate) async fn alloc_data(
+        &mut self,
+        inode: BlockNo,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> Result<Extent> {
         self.alloc_for(Use::Data, Some(inode), near, count).await
     }
 
     /// Like `alloc_data`, in a window. Returns `None` if there is no space for that.
     pub(crate) async fn alloc_in_window(&mut self, place: InWindow, count: u32) -> Option<Extent> {
-        self.disk.alloc_in_window(place, count).await.inspect(|extent| self.allocated.push(*extent))
+        self.disk
+            .alloc_in_window(place, count)
+            .await
+            .inspect(|extent| self.allocated.push(*extent))
     }
 
-    async fn alloc_for(&mut self, use_: Use, owner: Option<BlockNo>, near: Option<BlockNo>, count: u32) -> Result<Extent> {
-        let beside = owner.and_then(|owner| self.disk.alloc_beside(use_, owner, near.unwrap_or(owner), count));
+    async fn alloc_for(
+        &mut self,
+        use_: Use,
+        owner: Option<BlockNo>,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> Result<Extent> {
+        let beside = owner.and_then(|owner| {
+            self.disk
+                .alloc_beside(use_, owner, near.unwrap_or(owner), count)
+        });
         let extent = match beside.or_else(|| self.disk.try_alloc(use_, near, count)) {
             Some(extent) => extent,
-            None if matches!(self.duty, Duty::Removal | Duty::Bare) => self.disk.alloc_for_removal(use_, near, count).await?,
+            None if matches!(self.duty, Duty::Removal | Duty::Bare) => {
+                self.disk.alloc_for_removal(use_, near, count).await?
+            }
             None => self.disk.alloc(use_, near, count).await?,
         };
         self.allocated.push(extent);
@@ -231,9 +272,24 @@ impl<'a> Transaction<'a> {
     }
 
     /// Writes a block that holds a structure.
-    pub fn write(&mut self, object: ObjectId, block: BlockNo, data: Bytes, tag: Tag, after: &[After]) -> WriteId {
+    pub fn write(
+        &mut self,
+        object: ObjectId,
+        block: BlockNo,
+        data: Bytes,
+        tag: Tag,
+        after: &[After],
+    ) -> WriteId {
         let content = Content::Data(data);
-        self.push(Write { block, len: 1, object, content, tag, class: WriteClass::Metadata, after: after.to_vec() })
+        self.push(Write {
+            block,
+            len: 1,
+            object,
+            content,
+            tag,
+            class: WriteClass::Metadata,
+            after: after.to_vec(),
+        })
     }
 
     /// Changes how write-behind may treat a write.
@@ -243,7 +299,14 @@ impl<'a> Transaction<'a> {
 
     /// Frees a block.
     pub fn free(&mut self, object: ObjectId, block: BlockNo, after: &[After]) -> WriteId {
-        self.free_run(object, Extent { start: block, len: 1 }, after)
+        self.free_run(
+            object,
+            Extent {
+                start: block,
+                len: 1,
+            },
+            after,
+        )
     }
 
     /// Frees blocks after the write that drops the last pointers to them.
@@ -253,7 +316,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Frees a run of blocks. If the last write frees the blocks before them on the same terms, it takes these as well.
+    /// Frees a run of blocks. If the last write frees the blocks before them on the same terms, it
+    /// takes these as well.
     pub fn free_run(&mut self, object: ObjectId, run: Extent, after: &[After]) -> WriteId {
         if let Some(last) = self.op.writes.last_mut()
             // The commit may replace the free of an inode.
@@ -267,11 +331,19 @@ impl<'a> Transaction<'a> {
             return id;
         }
         let (content, tag, class) = (Content::Free, Tag::default(), WriteClass::Metadata);
-        self.push(Write { block: run.start, len: run.len, object, content, tag, class, after: after.to_vec() })
+        self.push(Write {
+            block: run.start,
+            len: run.len,
+            object,
+            content,
+            tag,
+            class,
+            after: after.to_vec(),
+        })
     }
 
-    /// Adds a write. It is merged with the last write if both are of the same block and this one need not come after the
-    /// other. No write of the transaction can have come between them.
+    /// Adds a write. It is merged with the last write if both are of the same block and this one
+    /// need not come after the other. No write of the transaction can have come between them.
     pub fn push(&mut self, write: Write) -> WriteId {
         let last = WriteId(self.op.writes.len().wrapping_sub(1));
         if let Some(previous) = self.op.writes.last_mut()
@@ -296,11 +368,12 @@ impl<'a> Transaction<'a> {
         id
     }
 
-    /// Commits the changes. It waits only for a snapshot point, and for the blocks that snapshots need.
+    /// Commits the changes. It waits only for a snapshot point, and for the blocks that snapshots
+    /// need.
     ///
     /// # Errors
-    /// `Refused`, `ReadOnly`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. `Again` if its early data can no longer
-    /// be linked. Nothing is applied in these cases.
+    /// `Refused`, `ReadOnly`, `NoSpace`, `OverQuota`, `NeedsShare`, and those of the disk. `Again`
+    /// if its early data can no longer be linked. Nothing is applied in these cases.
     pub(crate) async fn commit(mut self) -> Result<()> {
         let mut op = std::mem::take(&mut self.op);
         while !op.writes.is_empty() {
@@ -326,19 +399,34 @@ impl<'a> Transaction<'a> {
         let own = self.allocated.len();
         self.newest.clear();
         self.rebuild(&op, plans, snapshots.made).await?;
-        let rebuilt = Operation { tenanted: op.tenanted.clone(), ..std::mem::take(&mut self.op) };
+        let rebuilt = Operation {
+            tenanted: op.tenanted.clone(),
+            ..std::mem::take(&mut self.op)
+        };
         match self.submit(rebuilt, snapshots, transfers) {
             Err(FsError::Disk(DiskError::Outdated(_))) => {
-                self.allocated.drain(own..).for_each(|extent| self.disk.unalloc(extent));
+                self.allocated
+                    .drain(own..)
+                    .for_each(|extent| self.disk.unalloc(extent));
                 Err(DiskError::Outdated(op.into()).into())
             }
             committed => committed,
         }
     }
 
-    fn submit(&self, mut op: Operation, snapshots: &Snapshots, transfers: Vec<Transfer>) -> Result<()> {
-        self.call.map_or(Ok(()), |call| call.check_commit(&op, snapshots, &|| self.disk.life().0))?;
-        (op.revision, op.is_of_service) = (snapshots.revision, self.call.is_some_and(Call::is_of_service));
+    fn submit(
+        &self,
+        mut op: Operation,
+        snapshots: &Snapshots,
+        transfers: Vec<Transfer>,
+    ) -> Result<()> {
+        self.call.map_or(Ok(()), |call| {
+            call.check_commit(&op, snapshots, &|| self.disk.life().0)
+        })?;
+        (op.revision, op.is_of_service) = (
+            snapshots.revision,
+            self.call.is_some_and(Call::is_of_service),
+        );
         if self.links.is_some_and(|early| !early.can_link()) {
             return Err(FsError::Again);
         }
@@ -348,8 +436,17 @@ impl<'a> Transaction<'a> {
             Ok(())
         };
         let has_limits = self.duty == Duty::Program && !self.call.is_some_and(Call::is_receiver);
-        match self.shares.filter(|_| !transfers.is_empty() && self.duty != Duty::Repair) {
-            Some(shares) => shares.spend(self.disk.life(), snapshots.counting(), transfers, has_limits, commit),
+        match self
+            .shares
+            .filter(|_| !transfers.is_empty() && self.duty != Duty::Repair)
+        {
+            Some(shares) => shares.spend(
+                self.disk.life(),
+                snapshots.counting(),
+                transfers,
+                has_limits,
+                commit,
+            ),
             None => commit(),
         }
     }

@@ -1,7 +1,8 @@
 //! For tests: the states in which a crash can leave the disks after recorded operations.
 //!
-//! Each write is a version of its block. A version comes after the block's previous version and after everything that its `after`
-//! names. Any set of versions that is closed under "comes after" can be durable. Each block then has its newest version in the set.
+//! Each write is a version of its block. A version comes after the block's previous version and
+//! after everything that its `after` names. Any set of versions that is closed under "comes after"
+//! can be durable. Each block then has its newest version in the set.
 //!
 //! Excludes: groups and levels (they only rule out states), torn blocks.
 
@@ -18,7 +19,8 @@ pub struct Version {
     pub block: BlockNo,
     /// Number of the operation that wrote it.
     pub operation: usize,
-    /// Versions that must be durable before this one. They are positions in the graph, all lower than its own.
+    /// Versions that must be durable before this one. They are positions in the graph, all lower
+    /// than its own.
     pub before: Vec<usize>,
     content: Option<(Tag, Bytes)>,
 }
@@ -57,7 +59,9 @@ impl Graph {
                             before.insert(first + id.0);
                         }
                         After::Block(block) => before.extend(at_start.get(block)),
-                        After::DataOf(object) => before.extend(data.get(object).into_iter().flatten()),
+                        After::DataOf(object) => {
+                            before.extend(data.get(object).into_iter().flatten())
+                        }
                     }
                 }
                 let content = match &write.content {
@@ -65,7 +69,12 @@ impl Graph {
                     Content::Zeros => Some((write.tag, sld::ZEROS)),
                     Content::Free => None,
                 };
-                versions.push(Version { block: write.block, operation: number, before: before.into_iter().collect(), content });
+                versions.push(Version {
+                    block: write.block,
+                    operation: number,
+                    before: before.into_iter().collect(),
+                    content,
+                });
                 newest.insert(write.block, first + position);
                 if write.class.is_data() {
                     data.entry(write.object).or_default().push(first + position);
@@ -96,10 +105,19 @@ impl Graph {
         let count = self.versions.len() as u64;
         let wanted = next() % 4;
         let limit = if count == 0 { 0 } else { next() % (count + 1) };
-        let mut set = self.closure((0..wanted).filter(|_| count > 0).map(|_| (next() % count.max(1)) as usize));
+        let mut set = self.closure(
+            (0..wanted)
+                .filter(|_| count > 0)
+                .map(|_| (next() % count.max(1)) as usize),
+        );
         // Add most versions up to some point, like a write-behind that has come that far.
         for version in 0..limit as usize {
-            if next() % 8 != 0 && self.versions[version].before.iter().all(|b| set.contains(b)) {
+            if next() % 8 != 0
+                && self.versions[version]
+                    .before
+                    .iter()
+                    .all(|b| set.contains(b))
+            {
                 set.insert(version);
             }
         }

@@ -5,7 +5,10 @@ use cluster::prng::Prng;
 use cluster::{BlockNo, BoxFuture, MirrorId};
 use parking_lot::Mutex;
 use sld::testing::{Image, MemoryDisk};
-use sld::{Block, Disk, DiskError, Extent, FlushTarget, ObjectId, Operation, Tag, TokenSet, Upcalls, Usage, Use, Want};
+use sld::{
+    Block, Disk, DiskError, Extent, FlushTarget, ObjectId, Operation, Tag, TokenSet, Upcalls,
+    Usage, Use, Want,
+};
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -26,7 +29,10 @@ pub(crate) async fn fixture(mirrors: &[u32]) -> Fixture {
         uid: 0,
         gid: 0,
         mode: 0o755,
-        now: Time { seconds: 1000, nanos: 0 },
+        now: Time {
+            seconds: 1000,
+            nanos: 0,
+        },
     };
     FileSystem::format(&disk, &params).await.unwrap();
     open(disk).await
@@ -36,7 +42,9 @@ async fn open(disk: MemoryDisk) -> Fixture {
     // A clock that gives each time twice.
     let ticks = AtomicU64::new(5_000_000_000_000);
     let clock = Arc::new(move || Time::from_nanos(ticks.fetch_add(1, Ordering::Relaxed) / 2));
-    let fs = FileSystem::mount(Arc::new(disk.clone()), clock).await.unwrap();
+    let fs = FileSystem::mount(Arc::new(disk.clone()), clock)
+        .await
+        .unwrap();
     Fixture { disk, fs }
 }
 
@@ -48,16 +56,35 @@ impl Fixture {
 
     /// Creates a file in the root directory.
     pub(crate) async fn file(&self, name: &[u8]) -> Ino {
-        self.fs.make(&Caller::default(), self.fs.root(), name, NewNode::File, 0o644).await.unwrap().ino
+        self.fs
+            .make(
+                &Caller::default(),
+                self.fs.root(),
+                name,
+                NewNode::File,
+                0o644,
+            )
+            .await
+            .unwrap()
+            .ino
     }
 
     pub(crate) async fn unlink(&self, name: &[u8]) {
-        self.fs.unlink(&Caller::default(), self.fs.root(), name).await.unwrap();
+        self.fs
+            .unlink(&Caller::default(), self.fs.root(), name)
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn chmod(&self, ino: Ino, mode: u32) {
-        let change = SetAttributes { mode: Some(mode), ..SetAttributes::default() };
-        self.fs.set_attributes(&Caller::default(), ino, change).await.unwrap();
+        let change = SetAttributes {
+            mode: Some(mode),
+            ..SetAttributes::default()
+        };
+        self.fs
+            .set_attributes(&Caller::default(), ino, change)
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn disk_free(&self) -> u64 {
@@ -68,11 +95,13 @@ impl Fixture {
 /// Bytes that are never zero, and differ from call to call.
 pub(crate) fn some_bytes(random: &mut Prng, len: u64) -> Vec<u8> {
     let start = random.below(250) as u8;
-    (0..len).map(|i| start.wrapping_add((i / 7) as u8) | 1).collect()
+    (0..len)
+        .map(|i| start.wrapping_add((i / 7) as u8) | 1)
+        .collect()
 }
 
-/// A disk in memory that records how it is used, and that can cut off the node. The next `times` requests for tokens then
-/// fail with `Lost`.
+/// A disk in memory that records how it is used, and that can cut off the node. The next `times`
+/// requests for tokens then fail with `Lost`.
 #[derive(Clone)]
 pub(crate) struct CutOff {
     pub(crate) disk: MemoryDisk,
@@ -85,7 +114,12 @@ pub(crate) struct CutOff {
 
 impl CutOff {
     pub(crate) fn new(disk: MemoryDisk) -> Self {
-        CutOff { disk, times: Arc::default(), flushed: Arc::default(), reads: Arc::default() }
+        CutOff {
+            disk,
+            times: Arc::default(),
+            flushed: Arc::default(),
+            reads: Arc::default(),
+        }
     }
 
     fn count_read(&self) {
@@ -98,7 +132,11 @@ impl Disk for CutOff {
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
         Box::pin(async move {
             self.reads.0.store(0, Ordering::Relaxed);
-            match self.times.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |times| times.checked_sub(1)) {
+            match self
+                .times
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |times| {
+                    times.checked_sub(1)
+                }) {
                 Ok(_) => Err(DiskError::Lost),
                 Err(_) => self.disk.acquire(wants).await,
             }
@@ -106,7 +144,11 @@ impl Disk for CutOff {
     }
 
     /// Waits without a limit, so that a test sees the tokens that the caller keeps meanwhile.
-    fn acquire_more<'a>(&'a self, wants: &'a [Want], _failures: u32) -> BoxFuture<'a, Option<TokenSet>> {
+    fn acquire_more<'a>(
+        &'a self,
+        wants: &'a [Want],
+        _failures: u32,
+    ) -> BoxFuture<'a, Option<TokenSet>> {
         Box::pin(async move { self.disk.acquire(wants).await.ok() })
     }
 
@@ -114,7 +156,11 @@ impl Disk for CutOff {
 
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
         self.reads.0.store(0, Ordering::Relaxed);
-        if self.times.load(Ordering::Relaxed) > 0 { None } else { self.disk.try_acquire(wants) }
+        if self.times.load(Ordering::Relaxed) > 0 {
+            None
+        } else {
+            self.disk.try_acquire(wants)
+        }
     }
 
     fn adopt(&self, object: ObjectId) -> TokenSet {
@@ -133,11 +179,20 @@ impl Disk for CutOff {
         self.disk.try_read(object, block)
     }
 
-    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+    fn read_many<'a>(
+        &'a self,
+        object: ObjectId,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
         Box::pin(self.disk.read_many(object, blocks))
     }
 
-    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+    fn alloc(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
         Box::pin(self.disk.alloc(use_, near, count))
     }
 
@@ -161,7 +216,10 @@ impl Disk for CutOff {
         Box::pin(self.disk.flush(targets))
     }
 
-    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+    fn flush_quietly<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
         Box::pin(async move {
             self.flushed.lock().extend(targets);
             self.disk.flush_quietly(targets).await
@@ -188,7 +246,10 @@ impl Disk for CutOff {
         Box::pin(self.disk.tags(first, count))
     }
 
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<sld::BlockRead>, DiskError>> {
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<sld::BlockRead>, DiskError>> {
         Box::pin(async move {
             // Lets a test change the file system in the middle of a survey.
             tokio::task::yield_now().await;
@@ -217,8 +278,10 @@ impl FileSystem {
 
     /// Does what `pulsar fsck --repair` does, and returns its last report.
     pub(crate) async fn repair_all(&self) -> crate::Result<crate::upkeep::check::Report> {
-        self.repair(self.report().await, &|| true, &mut |_, _, _| {}).await?;
-        self.collect(crate::upkeep::gc::GcOptions::default(), &mut |_| true).await?;
+        self.repair(self.report().await, &|| true, &mut |_, _, _| {})
+            .await?;
+        self.collect(crate::upkeep::gc::GcOptions::default(), &mut |_| true)
+            .await?;
         Ok(self.report().await)
     }
 }

@@ -1,7 +1,8 @@
 //! Finds the inodes whose names or contents differ between two snapshots.
 //!
-//! The disks list the inodes that have changed after the older snapshot point. Parent records give their names, and histories
-//! their changed blocks. A crash can change a name without its inode, so the changed leaves of directories count too.
+//! The disks list the inodes that have changed after the older snapshot point. Parent records give
+//! their names, and histories their changed blocks. A crash can change a name without its inode, so
+//! the changed leaves of directories count too.
 
 use super::record::Path;
 use super::step::{self, Lacks};
@@ -41,7 +42,9 @@ pub struct Scope {
 
 impl Scope {
     pub(super) fn admits(&self, name: &[u8]) -> bool {
-        self.only.as_ref().map_or(name != OWN_DIRECTORY.as_bytes(), |only| only == name)
+        self.only
+            .as_ref()
+            .map_or(name != OWN_DIRECTORY.as_bytes(), |only| only == name)
     }
 }
 
@@ -91,7 +94,9 @@ impl Change {
     /// The names that only one snapshot has.
     pub(super) fn only_in(&self, side: usize) -> impl Iterator<Item = &Name> {
         let others = BTreeSet::from_iter(self.names[1 - side].iter().filter(|_| !self.is_whole));
-        self.names[side].iter().filter(move |name| !others.contains(name))
+        self.names[side]
+            .iter()
+            .filter(move |name| !others.contains(name))
     }
 
     /// Whether the target must make it.
@@ -108,26 +113,49 @@ pub(super) struct Side<'a> {
     exclude: Exclusions,
     /// The names at the excluded paths, with their inodes.
     excluded: BTreeMap<Name, Ino>,
-    /// The names and depths of the directories that were needed so far. Those outside the scope have none.
+    /// The names and depths of the directories that were needed so far. Those outside the scope
+    /// have none.
     dirs: BTreeMap<Ino, Option<(Name, usize)>>,
 }
 
 impl<'a> Side<'a> {
-    pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot, scope: &'a Scope) -> Result<Self> {
+    pub(super) async fn open(
+        fs: &FileSystem,
+        snapshot: &Snapshot,
+        scope: &'a Scope,
+    ) -> Result<Self> {
         let view = fs.as_of(snapshot);
         let top = view.lookup_path(&scope.dir.0).await?;
         if top.kind != FileKind::Directory {
             return Err(FsError::NotDirectory);
         }
-        Ok(Side { view, top: top.ino, scope, exclude: Exclusions::default(), excluded: BTreeMap::new(), dirs: BTreeMap::new() })
+        Ok(Side {
+            view,
+            top: top.ino,
+            scope,
+            exclude: Exclusions::default(),
+            excluded: BTreeMap::new(),
+            dirs: BTreeMap::new(),
+        })
     }
 
     /// Takes some names out of the scope.
     pub(super) async fn leave_out(&mut self, exclude: &Exclusions) -> Result<()> {
-        for (dir, name) in exclude.paths().filter_map(|path| Path(Bytes::copy_from_slice(path.as_bytes())).split()) {
+        for (dir, name) in exclude
+            .paths()
+            .filter_map(|path| Path(Bytes::copy_from_slice(path.as_bytes())).split())
+        {
             let found = async {
-                let dir = self.view.lookup_path(&self.scope.dir.join(&dir.0).0).await?.ino;
-                Ok(self.view.leads_to(dir, &name).await?.map(|(ino, _)| (self.name(dir, name.clone()), ino)))
+                let dir = self
+                    .view
+                    .lookup_path(&self.scope.dir.join(&dir.0).0)
+                    .await?
+                    .ino;
+                Ok(self
+                    .view
+                    .leads_to(dir, &name)
+                    .await?
+                    .map(|(ino, _)| (self.name(dir, name.clone()), ino)))
             };
             match Box::pin(found).await {
                 Err(FsError::NotFound | FsError::NotDirectory | FsError::NameTooLong) => {}
@@ -147,8 +175,12 @@ impl<'a> Side<'a> {
     async fn places(&self, inode: &Inode) -> Result<Vec<(Ino, Bytes)>> {
         let mut places = Vec::new();
         for record in crate::store::parents::all(Source::disk(self.view.disk()), inode).await? {
-            let Ok(name) = self.view.find_entry(inode.ino, record).await? else { continue };
-            if self.view.leads_to(Ino(record.dir), &name).await? == Some((inode.ino, inode.generation)) {
+            let Ok(name) = self.view.find_entry(inode.ino, record).await? else {
+                continue;
+            };
+            if self.view.leads_to(Ino(record.dir), &name).await?
+                == Some((inode.ino, inode.generation))
+            {
                 places.push((Ino(record.dir), Bytes::copy_from_slice(&name)));
             }
         }
@@ -158,7 +190,10 @@ impl<'a> Side<'a> {
     }
 
     fn name(&self, dir: Ino, name: Bytes) -> Name {
-        Name { dir: if dir == self.top { TOP } else { dir }, name }
+        Name {
+            dir: if dir == self.top { TOP } else { dir },
+            name,
+        }
     }
 
     fn admits(&self, name: &Name) -> bool {
@@ -172,13 +207,19 @@ impl<'a> Side<'a> {
         self.dirs.get(&dir)?.as_ref()
     }
 
-    /// The number of names in the path of a name, if its directory is located and it lies within the scope.
+    /// The number of names in the path of a name, if its directory is located and it lies within
+    /// the scope.
     pub(super) fn depth(&self, name: &Name) -> Option<usize> {
-        let above = if name.dir == TOP { 0 } else { self.located(name.dir)?.1 };
+        let above = if name.dir == TOP {
+            0
+        } else {
+            self.located(name.dir)?.1
+        };
         self.admits(name).then_some(above + 1)
     }
 
-    /// The path of a name. Nobody keeps paths, because their sizes add up to the square of the depth.
+    /// The path of a name. Nobody keeps paths, because their sizes add up to the square of the
+    /// depth.
     pub(super) fn path(&self, name: &Name) -> Path {
         let upwards = std::iter::successors(Some(name), |name| Some(&self.located(name.dir)?.0));
         let mut names = Vec::from_iter(upwards.map(|name| &name.name[..]));
@@ -188,11 +229,19 @@ impl<'a> Side<'a> {
 
     /// The places of the top and the located directories in a walk from the top down.
     pub(super) fn order(&self) -> BTreeMap<Ino, usize> {
-        let below = BTreeSet::from_iter(self.dirs.iter().filter_map(|(dir, own)| Some((own.as_ref()?.0.dir, *dir))));
+        let below = BTreeSet::from_iter(
+            self.dirs
+                .iter()
+                .filter_map(|(dir, own)| Some((own.as_ref()?.0.dir, *dir))),
+        );
         let (mut order, mut pending) = (BTreeMap::new(), vec![TOP]);
         while let Some(dir) = pending.pop() {
             order.insert(dir, order.len());
-            pending.extend(below.range((dir, Ino(0))..=(dir, Ino(u64::MAX))).map(|(_, below)| *below));
+            pending.extend(
+                below
+                    .range((dir, Ino(0))..=(dir, Ino(u64::MAX)))
+                    .map(|(_, below)| *below),
+            );
         }
         order
     }
@@ -201,7 +250,11 @@ impl<'a> Side<'a> {
     pub(super) async fn locate(&mut self, mut dir: Ino) -> Result<()> {
         let mut way = BTreeMap::new();
         // This also ends the way around a cycle.
-        while dir != self.top && dir != TOP && !self.dirs.contains_key(&dir) && !way.contains_key(&dir) {
+        while dir != self.top
+            && dir != TOP
+            && !self.dirs.contains_key(&dir)
+            && !way.contains_key(&dir)
+        {
             let place = match self.inode(dir).await?.filter(Inode::is_directory) {
                 Some(inode) => self.places(&inode).await?.pop(),
                 None => None,
@@ -213,7 +266,10 @@ impl<'a> Side<'a> {
         way.sort_by_key(|(_, (step, _))| std::cmp::Reverse(*step));
         for (dir, (_, place)) in way {
             let name = place.map(|(above, name)| self.name(above, name));
-            self.dirs.insert(dir, name.and_then(|name| self.depth(&name).map(|depth| (name, depth))));
+            self.dirs.insert(
+                dir,
+                name.and_then(|name| self.depth(&name).map(|depth| (name, depth))),
+            );
         }
         Ok(())
     }
@@ -235,15 +291,25 @@ impl<'a> Side<'a> {
         Ok((inode, names))
     }
 
-    /// Some entries of a directory after a cookie, within the scope. Also returns the next cookie, unless these are the last.
-    pub(super) async fn list(&self, dir: Ino, cookie: u64) -> Result<(Vec<crate::DirEntry>, Option<u64>)> {
+    /// Some entries of a directory after a cookie, within the scope. Also returns the next cookie,
+    /// unless these are the last.
+    pub(super) async fn list(
+        &self,
+        dir: Ino,
+        cookie: u64,
+    ) -> Result<(Vec<crate::DirEntry>, Option<u64>)> {
         let mut entries = Vec::new();
         let mut take = |entry| {
             entries.push(entry);
             entries.len() < REQUEST_INODES
         };
-        self.view.read_directory_unnoticed(dir, cookie.max(2), &mut take, crate::ops::Detail::Names).await?;
-        let next = entries.last().filter(|_| entries.len() == REQUEST_INODES).map(|last| last.next_cookie);
+        self.view
+            .read_directory_unnoticed(dir, cookie.max(2), &mut take, crate::ops::Detail::Names)
+            .await?;
+        let next = entries
+            .last()
+            .filter(|_| entries.len() == REQUEST_INODES)
+            .map(|last| last.next_cookie);
         entries.retain(|entry| self.admits(&self.name(dir, entry.name.clone())));
         Ok((entries, next))
     }
@@ -254,7 +320,12 @@ impl<'a> Side<'a> {
         while let Some((dir, cookie)) = pending.pop() {
             let (entries, next) = self.list(dir, cookie).await?;
             pending.extend(next.map(|next| (dir, next)));
-            pending.extend(entries.iter().filter(|entry| entry.kind == FileKind::Directory).map(|entry| (entry.ino, 0)));
+            pending.extend(
+                entries
+                    .iter()
+                    .filter(|entry| entry.kind == FileKind::Directory)
+                    .map(|entry| (entry.ino, 0)),
+            );
             found.extend(entries.iter().map(|entry| entry.ino));
         }
         Ok(())
@@ -265,8 +336,13 @@ impl<'a> Side<'a> {
         let (mut entries, mut next) = (Vec::new(), Some(low));
         while let Some(from) = next.filter(|from| high.is_none_or(|high| *from < high)) {
             let leaf = btree::leaf(Source::disk(self.view.disk()), dir, from).await?;
-            let is_inside = |index: &usize| leaf.node.key(*index) >= from && high.is_none_or(|high| leaf.node.key(*index) < high);
-            let buckets = (0..leaf.node.len()).filter(is_inside).filter_map(|index| Bucket::decode(&leaf.node.value(index)?));
+            let is_inside = |index: &usize| {
+                leaf.node.key(*index) >= from
+                    && high.is_none_or(|high| leaf.node.key(*index) < high)
+            };
+            let buckets = (0..leaf.node.len())
+                .filter(is_inside)
+                .filter_map(|index| Bucket::decode(&leaf.node.value(index)?));
             entries.extend(buckets.flat_map(|bucket| bucket.entries));
             next = leaf.high.filter(|next| *next > from);
         }
@@ -282,7 +358,8 @@ impl<'a> Side<'a> {
     }
 }
 
-/// The pieces that turn one version of a file into another. Each has its runs. `overwritten` has ranges of the file's blocks.
+/// The pieces that turn one version of a file into another. Each has its runs. `overwritten` has
+/// ranges of the file's blocks.
 pub(super) fn pieces(
     old: Option<(&Inode, &[Run])>,
     (file, runs): (&Inode, &[Run]),
@@ -294,19 +371,40 @@ pub(super) fn pieces(
     let (old_size, old_runs) = old.map_or((0, &[][..]), |(old, runs)| (old.size, runs));
     if let Body::Inline(_) = file.body {
         let is_same = old.is_some_and(|(old, _)| (&old.body, old.size) == (&file.body, file.size));
-        return Vec::from_iter((file.size > 0 && !is_same).then_some(Piece { bytes: 0..file.size, is_hole: false }));
+        return Vec::from_iter((file.size > 0 && !is_same).then_some(Piece {
+            bytes: 0..file.size,
+            is_hole: false,
+        }));
     }
-    let was_inline = old_size > 0 && old.is_some_and(|(old, _)| matches!(old.body, Body::Inline(_)));
+    let was_inline =
+        old_size > 0 && old.is_some_and(|(old, _)| matches!(old.body, Body::Inline(_)));
     if file.size > old_size && !old_size.is_multiple_of(BS) || was_inline {
         // The receiver has only a part of this block.
         overwritten.push(old_size / BS..old_size / BS + 1);
     }
     overwritten.sort_by_key(|range| range.start);
-    let ends = runs.iter().chain(old_runs).map(|run| run.at..run.end()).chain(overwritten.iter().cloned());
-    let ends = Vec::from_iter(BTreeSet::from_iter(ends.flat_map(|range| [range.start, range.end])));
-    let place = |runs: &[Run], at: u64| Some(runs.get(runs.partition_point(|run| run.end() <= at))?.clip(at, at + 1)?.start);
-    let (mut pieces, mut ranges, mut reach) = (Vec::<Piece>::new(), overwritten.iter().peekable(), 0);
-    for (start, end) in ends.iter().zip(ends.iter().skip(1)).filter(|(start, _)| **start * BS < file.size) {
+    let ends = runs
+        .iter()
+        .chain(old_runs)
+        .map(|run| run.at..run.end())
+        .chain(overwritten.iter().cloned());
+    let ends = Vec::from_iter(BTreeSet::from_iter(
+        ends.flat_map(|range| [range.start, range.end]),
+    ));
+    let place = |runs: &[Run], at: u64| {
+        Some(
+            runs.get(runs.partition_point(|run| run.end() <= at))?
+                .clip(at, at + 1)?
+                .start,
+        )
+    };
+    let (mut pieces, mut ranges, mut reach) =
+        (Vec::<Piece>::new(), overwritten.iter().peekable(), 0);
+    for (start, end) in ends
+        .iter()
+        .zip(ends.iter().skip(1))
+        .filter(|(start, _)| **start * BS < file.size)
+    {
         while let Some(range) = ranges.next_if(|range| range.start <= *start) {
             reach = reach.max(range.end);
         }
@@ -314,7 +412,10 @@ pub(super) fn pieces(
         if before == now && (*start >= reach || now.is_none() && !was_inline) {
             continue;
         }
-        let piece = Piece { bytes: start * BS..(end * BS).min(file.size), is_hole: now.is_none() };
+        let piece = Piece {
+            bytes: start * BS..(end * BS).min(file.size),
+            is_hole: now.is_none(),
+        };
         match pieces.last_mut() {
             Some(last) if (last.bytes.end, last.is_hole) == (piece.bytes.start, piece.is_hole) => {
                 last.bytes.end = piece.bytes.end
@@ -332,11 +433,20 @@ fn pieces_within(file: &Inode, runs: &[Run], ranges: &[Range<u64>]) -> Vec<Piece
         let (mut at, end) = (range.start, range.end.min(file.size));
         let overlapping = data[data.partition_point(|piece| piece.bytes.end <= at)..].iter();
         for Piece { bytes, .. } in overlapping.take_while(|piece| piece.bytes.start < end) {
-            within.push(Piece { bytes: at..bytes.start, is_hole: true });
-            within.push(Piece { bytes: at.max(bytes.start)..bytes.end.min(end), is_hole: false });
+            within.push(Piece {
+                bytes: at..bytes.start,
+                is_hole: true,
+            });
+            within.push(Piece {
+                bytes: at.max(bytes.start)..bytes.end.min(end),
+                is_hole: false,
+            });
             at = bytes.end;
         }
-        within.push(Piece { bytes: at..end, is_hole: true });
+        within.push(Piece {
+            bytes: at..end,
+            is_hole: true,
+        });
     }
     within.retain(|piece| !piece.bytes.is_empty());
     within
@@ -363,9 +473,20 @@ pub(super) struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    pub(super) async fn open(live: &'a FileSystem, from: &Snapshot, to: &Snapshot, scope: &'a Scope) -> Result<Self> {
-        let sides = [Side::open(live, from, scope).await?, Side::open(live, to, scope).await?];
-        let (numbers, older) = ((from.number.min(to.number), from.number.max(to.number)), usize::from(to.number < from.number));
+    pub(super) async fn open(
+        live: &'a FileSystem,
+        from: &Snapshot,
+        to: &Snapshot,
+        scope: &'a Scope,
+    ) -> Result<Self> {
+        let sides = [
+            Side::open(live, from, scope).await?,
+            Side::open(live, to, scope).await?,
+        ];
+        let (numbers, older) = (
+            (from.number.min(to.number), from.number.max(to.number)),
+            usize::from(to.number < from.number),
+        );
         Ok(Pair {
             live,
             sides,
@@ -381,23 +502,27 @@ impl<'a> Pair<'a> {
         })
     }
 
-    /// The inodes that have changed after the older snapshot point. A new access time does not count, and costs one read.
+    /// The inodes that have changed after the older snapshot point. A new access time does not
+    /// count, and costs one read.
     pub(super) async fn candidates(&self, progress: Progress<'_>) -> Result<BTreeSet<Ino>> {
         let (disk, mut found) = (self.live.disk(), BTreeSet::new());
         let mut changed = Changed::after(disk, self.counter);
         while let Some(batch) = changed.next(disk).await? {
-            let (inodes, others): (Vec<_>, Vec<_>) =
-                batch.into_iter().partition(|(block, tag)| tag.kind == Kind::Inode && block.pack() == tag.owner);
+            let (inodes, others): (Vec<_>, Vec<_>) = batch
+                .into_iter()
+                .partition(|(block, tag)| tag.kind == Kind::Inode && block.pack() == tag.owner);
             found.extend(others.iter().map(|(_, tag)| Ino(tag.owner)));
             for some in inodes.chunks(REQUEST_INODES) {
-                let reads = read_each(disk, &Vec::from_iter(some.iter().map(|(block, _)| *block))).await?;
+                let reads =
+                    read_each(disk, &Vec::from_iter(some.iter().map(|(block, _)| *block))).await?;
                 let is_old = |read: sld::BlockRead| {
                     read.tag.kind == Kind::Inode
-                        && Some(Age::of(&read.data)).is_some_and(|age| age.since < self.numbers.0 && age.until.is_none())
+                        && Some(Age::of(&read.data))
+                            .is_some_and(|age| age.since < self.numbers.0 && age.until.is_none())
                 };
-                found.extend(
-                    some.iter().zip(reads).filter_map(|((_, tag), read)| (!read.is_ok_and(is_old)).then_some(Ino(tag.owner))),
-                );
+                found.extend(some.iter().zip(reads).filter_map(|((_, tag), read)| {
+                    (!read.is_ok_and(is_old)).then_some(Ino(tag.owner))
+                }));
             }
             let (done, total) = changed.progress();
             progress("searching for changes", done, total);
@@ -416,7 +541,8 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// Like [`Pair::changes`], for a target that leaves out some names before and after, and lacks some inodes.
+    /// Like [`Pair::changes`], for a target that leaves out some names before and after, and lacks
+    /// some inodes.
     pub(super) async fn changes_for(
         &mut self,
         exclude: &[Exclusions; 2],
@@ -427,7 +553,11 @@ impl<'a> Pair<'a> {
         for (side, exclude) in self.sides.iter_mut().zip(exclude) {
             side.leave_out(exclude).await?;
         }
-        for (ino, lack) in lacks.iter().map(|(number, lack)| (Ino(*number), lack)).filter(|(ino, _)| *ino != TOP) {
+        for (ino, lack) in lacks
+            .iter()
+            .map(|(number, lack)| (Ino(*number), lack))
+            .filter(|(ino, _)| *ino != TOP)
+        {
             let mut below = BTreeSet::from_iter(lack.is_whole.then_some(ino));
             let walk = async {
                 if !lack.surplus.is_empty() {
@@ -453,8 +583,14 @@ impl<'a> Pair<'a> {
     /// All inodes that differ, by their numbers.
     pub(super) async fn changes(&mut self, progress: Progress<'_>) -> Result<Vec<Change>> {
         let mut pending = Box::pin(self.candidates(progress)).await?;
-        pending.extend(self.whole.iter().chain(&self.forced).chain(self.sides.iter().flat_map(|side| side.excluded.values())));
-        if self.sides[0].top != self.sides[1].top || self.sides[0].exclude != self.sides[1].exclude {
+        pending.extend(
+            self.whole
+                .iter()
+                .chain(&self.forced)
+                .chain(self.sides.iter().flat_map(|side| side.excluded.values())),
+        );
+        if self.sides[0].top != self.sides[1].top || self.sides[0].exclude != self.sides[1].exclude
+        {
             for side in &self.sides {
                 pending.insert(side.top);
                 side.walk(side.top, &mut pending).await?;
@@ -464,10 +600,15 @@ impl<'a> Pair<'a> {
         self.judge(pending, &mut judged, progress).await?;
         if self.lacks.is_some() {
             // A name that comes or goes only in the copy changes the time of its directory there.
-            let moved = judged.values().flatten().flat_map(|change| change.only_in(0).chain(change.only_in(1)));
-            let is_unchanged = |dir: &Ino| *dir != TOP && judged.get(dir).is_none_or(Option::is_none);
+            let moved = judged
+                .values()
+                .flatten()
+                .flat_map(|change| change.only_in(0).chain(change.only_in(1)));
+            let is_unchanged =
+                |dir: &Ino| *dir != TOP && judged.get(dir).is_none_or(Option::is_none);
             self.forced = moved.map(|name| name.dir).filter(is_unchanged).collect();
-            self.judge(self.forced.clone(), &mut judged, progress).await?;
+            self.judge(self.forced.clone(), &mut judged, progress)
+                .await?;
         }
         let mut changes = Vec::from_iter(judged.into_values().flatten());
         for (side, dir, entry) in std::mem::take(&mut self.entered) {
@@ -475,12 +616,17 @@ impl<'a> Pair<'a> {
             if self.absent.contains(&(side, entry.ino))
                 && let Some(name) = self.sides[side].inside(dir, entry.name).await?
             {
-                let mut lost = Change { ino: entry.ino, is_lost: true, ..Change::default() };
+                let mut lost = Change {
+                    ino: entry.ino,
+                    is_lost: true,
+                    ..Change::default()
+                };
                 lost.names[side].push(name);
                 changes.push(lost);
             }
         }
-        self.live.require_snapshots(&[self.numbers.0, self.numbers.1])?;
+        self.live
+            .require_snapshots(&[self.numbers.0, self.numbers.1])?;
         Ok(changes)
     }
 
@@ -492,16 +638,31 @@ impl<'a> Pair<'a> {
         progress: Progress<'_>,
     ) -> Result<()> {
         while !pending.is_empty() {
-            progress("comparing files", judged.len() as u64, (judged.len() + pending.len()) as u64);
-            let (some, mut found) =
-                (Vec::from_iter(std::iter::from_fn(|| pending.pop_first()).take(REQUEST_INODES)), BTreeSet::new());
+            progress(
+                "comparing files",
+                judged.len() as u64,
+                (judged.len() + pending.len()) as u64,
+            );
+            let (some, mut found) = (
+                Vec::from_iter(std::iter::from_fn(|| pending.pop_first()).take(REQUEST_INODES)),
+                BTreeSet::new(),
+            );
             let blocks = Vec::from_iter(some.iter().map(|ino| ino.block()));
             for side in &self.sides {
                 side.view.disk().preload(&blocks).await;
-                let known = |ino: &Ino| Inode::decode(&side.view.disk().try_read(ino.object(), ino.block())?, *ino).ok();
-                let above =
-                    BTreeSet::from_iter(some.iter().filter_map(known).flat_map(|inode| inode.parents).map(|up| Ino(up.dir)));
-                side.view.disk().preload(&Vec::from_iter(above.iter().map(|dir| dir.block()))).await;
+                let known = |ino: &Ino| {
+                    Inode::decode(&side.view.disk().try_read(ino.object(), ino.block())?, *ino).ok()
+                };
+                let above = BTreeSet::from_iter(
+                    some.iter()
+                        .filter_map(known)
+                        .flat_map(|inode| inode.parents)
+                        .map(|up| Ino(up.dir)),
+                );
+                side.view
+                    .disk()
+                    .preload(&Vec::from_iter(above.iter().map(|dir| dir.block())))
+                    .await;
             }
             for ino in some {
                 let mut further = BTreeSet::new();
@@ -523,29 +684,71 @@ impl<'a> Pair<'a> {
         };
         let (new, new_names) = self.sides[1].named(ino).await?;
         let (inodes, is_top) = ([old, new], self.sides.iter().all(|side| side.top == ino));
-        self.absent.extend((0..2).filter(|side| inodes[*side].is_none()).map(|side| (side, ino)));
+        self.absent.extend(
+            (0..2)
+                .filter(|side| inodes[*side].is_none())
+                .map(|side| (side, ino)),
+        );
         let is_whole = self.whole.contains(&ino) && !is_top;
-        let (mut change, mut is_touched) = (Change { ino, names: [old_names, new_names], is_whole, ..Change::default() }, false);
+        let (mut change, mut is_touched) = (
+            Change {
+                ino,
+                names: [old_names, new_names],
+                is_whole,
+                ..Change::default()
+            },
+            false,
+        );
         let [was_inside, is_inside] = [0, 1].map(|side| !change.names[side].is_empty() || is_top);
         match &inodes {
             [Some(old), Some(new)] if was_inside && is_inside && !is_whole => {
-                let is_flat = |inode: &Inode| inode.root().map_or(true, |root| inode.is_directory() && root.level() == 0);
-                let records = if is_flat(old) || is_flat(new) { Vec::new() } else { self.records(ino).await? };
+                let is_flat = |inode: &Inode| {
+                    inode
+                        .root()
+                        .map_or(true, |root| inode.is_directory() && root.level() == 0)
+                };
+                let records = if is_flat(old) || is_flat(new) {
+                    Vec::new()
+                } else {
+                    self.records(ino).await?
+                };
                 if new.is_directory() {
                     self.compare_entries([old, new], &records, further).await?;
                 }
-                let overwritten = records.iter().filter(|record| record.kind == Kind::Data && record.place != Place::Stays);
-                let overwritten = overwritten.map(|record| record.offset..record.offset + u64::from(record.blocks.len)).collect();
-                let runs = [self.sides[0].runs(old).await?, self.sides[1].runs(new).await?];
+                let overwritten = records
+                    .iter()
+                    .filter(|record| record.kind == Kind::Data && record.place != Place::Stays);
+                let overwritten = overwritten
+                    .map(|record| record.offset..record.offset + u64::from(record.blocks.len))
+                    .collect();
+                let runs = [
+                    self.sides[0].runs(old).await?,
+                    self.sides[1].runs(new).await?,
+                ];
                 change.pieces = pieces(Some((old, &runs[0])), (new, &runs[1]), overwritten);
                 let essence = |inode: &Inode| {
-                    let facts = (inode.mode, inode.uid, inode.gid, inode.size, inode.mtime, crate::ops::Flags::of(inode));
-                    (facts, inode.attribute_block, inode.attributes_inline.clone())
+                    let facts = (
+                        inode.mode,
+                        inode.uid,
+                        inode.gid,
+                        inode.size,
+                        inode.mtime,
+                        crate::ops::Flags::of(inode),
+                    );
+                    (
+                        facts,
+                        inode.attribute_block,
+                        inode.attributes_inline.clone(),
+                    )
                 };
                 change.is_modified = essence(old) != essence(new) || !change.pieces.is_empty();
-                is_touched = old.age.since != new.age.since || !further.is_empty() || self.forced.contains(&ino);
+                is_touched = old.age.since != new.age.since
+                    || !further.is_empty()
+                    || self.forced.contains(&ino);
                 if let Some(lack) = self.lacks.and_then(|lacks| lacks.get(&ino.0)) {
-                    change.pieces.extend(pieces_within(new, &runs[1], &lack.ranges));
+                    change
+                        .pieces
+                        .extend(pieces_within(new, &runs[1], &lack.ranges));
                 }
             }
             [old, Some(new)] if is_inside => {
@@ -554,71 +757,120 @@ impl<'a> Pair<'a> {
                     self.sides[1].walk(ino, further).await?;
                 }
             }
-            [Some(old), Some(_)] if was_inside && old.is_directory() => self.sides[0].walk(ino, further).await?,
+            [Some(old), Some(_)] if was_inside && old.is_directory() => {
+                self.sides[0].walk(ino, further).await?
+            }
             _ => {}
         }
         let is_renamed = (0..2).any(|side| change.only_in(side).next().is_some());
         Ok((is_renamed || is_touched || change.is_modified).then_some(change))
     }
 
-    /// The records of the blocks that an inode has overwritten or freed between the two snapshot points.
+    /// The records of the blocks that an inode has overwritten or freed between the two snapshot
+    /// points.
     async fn records(&self, ino: Ino) -> Result<Vec<Record>> {
         // Both snapshot points have flushed these records, so an absent node has none of them.
         let live = self.live.for_look_up();
         let (mut records, mut next, source) = (Vec::new(), Some(0), Source::disk(live.disk()));
         while let Some(from) = next {
             let _tokens = live.tokens(&[(ino.object(), Mode::Shared)]).await?;
-            let Some(history) = History::of(source, &load_even_removed(source, ino).await?).await? else { break };
+            let Some(history) = History::of(source, &load_even_removed(source, ino).await?).await?
+            else {
+                break;
+            };
             let some = history.records(source, from, 16 * PORTION).await?;
-            next = some.last().filter(|_| some.len() == 16 * PORTION).and_then(|(key, _)| key.checked_add(1));
+            next = some
+                .last()
+                .filter(|_| some.len() == 16 * PORTION)
+                .and_then(|(key, _)| key.checked_add(1));
             let (older, newer) = self.numbers;
             records.extend(
-                some.into_iter().map(|(_, record)| record).filter(|record| record.serves(older) && !record.serves(newer)),
+                some.into_iter()
+                    .map(|(_, record)| record)
+                    .filter(|record| record.serves(older) && !record.serves(newer)),
             );
         }
         Ok(records)
     }
 
     /// Finds the inodes whose entries differ in the changed leaves of a directory.
-    async fn compare_entries(&mut self, dirs: [&Inode; 2], records: &[Record], further: &mut BTreeSet<Ino>) -> Result<()> {
+    async fn compare_entries(
+        &mut self,
+        dirs: [&Inode; 2],
+        records: &[Record],
+        further: &mut BTreeSet<Ino>,
+    ) -> Result<()> {
         let mut ranges = BTreeSet::new();
-        if dirs.iter().any(|dir| dir.root().is_ok_and(|root| root.level() == 0)) {
+        if dirs
+            .iter()
+            .any(|dir| dir.root().is_ok_and(|root| root.level() == 0))
+        {
             ranges.insert((0, None));
         }
-        for record in records.iter().filter(|record| record.kind == Kind::Directory) {
-            let leaf = btree::leaf(Source::disk(self.sides[self.older].view.disk()), dirs[self.older], record.offset).await?;
+        for record in records
+            .iter()
+            .filter(|record| record.kind == Kind::Directory)
+        {
+            let leaf = btree::leaf(
+                Source::disk(self.sides[self.older].view.disk()),
+                dirs[self.older],
+                record.offset,
+            )
+            .await?;
             ranges.insert((leaf.low, leaf.high));
         }
         for (low, high) in ranges {
             let (mut sets, mut all) = (Vec::new(), Vec::new());
             for (side, dir) in self.sides.iter().zip(dirs) {
                 let entries = side.entries(dir, low, high).await?;
-                sets.push(BTreeSet::from_iter(entries.iter().map(|entry| (entry.ino, entry.seq, entry.flagged))));
+                sets.push(BTreeSet::from_iter(
+                    entries
+                        .iter()
+                        .map(|entry| (entry.ino, entry.seq, entry.flagged)),
+                ));
                 all.push(entries);
             }
             for (side, entries) in all.into_iter().enumerate() {
-                let is_own = |entry: &Entry| !entry.flagged && !sets[1 - side].contains(&(entry.ino, entry.seq, false));
-                self.entered.extend(entries.into_iter().filter(is_own).map(|entry| (side, dirs[side].ino, entry)));
+                let is_own = |entry: &Entry| {
+                    !entry.flagged && !sets[1 - side].contains(&(entry.ino, entry.seq, false))
+                };
+                self.entered.extend(
+                    entries
+                        .into_iter()
+                        .filter(is_own)
+                        .map(|entry| (side, dirs[side].ino, entry)),
+                );
             }
             further.extend(sets[0].symmetric_difference(&sets[1]).map(|(ino, ..)| *ino));
             // A flagged name can pass to another inode without a change of its entries.
-            further.extend(sets.iter().flatten().filter(|(.., is_flagged)| *is_flagged).map(|(ino, ..)| *ino));
+            further.extend(
+                sets.iter()
+                    .flatten()
+                    .filter(|(.., is_flagged)| *is_flagged)
+                    .map(|(ino, ..)| *ino),
+            );
         }
         Ok(())
     }
 }
 
 impl FileSystem {
-    /// Fails if one of these snapshots is deleted. Its inodes then vanish one by one, and would look like removed ones.
+    /// Fails if one of these snapshots is deleted. Its inodes then vanish one by one, and would
+    /// look like removed ones.
     pub(crate) fn require_snapshots(&self, numbers: &[SnapshotPoint]) -> Result<()> {
         let all = self.disk().snapshots();
-        numbers.iter().try_for_each(|number| all.first_in(*number..=*number).map(drop).ok_or(FsError::Stale))
+        numbers.iter().try_for_each(|number| {
+            all.first_in(*number..=*number)
+                .map(drop)
+                .ok_or(FsError::Stale)
+        })
     }
 
     /// Compares two snapshots. The lines are in the order of their paths.
     ///
     /// # Errors
-    /// `NotFound` or `NotDirectory` if a snapshot lacks the scope's directory; `Stale` if it is deleted; those of the disk.
+    /// `NotFound` or `NotDirectory` if a snapshot lacks the scope's directory; `Stale` if it is
+    /// deleted; those of the disk.
     pub fn diff<'a>(
         &'a self,
         from: &'a Snapshot,
@@ -630,12 +882,16 @@ impl FileSystem {
             let (mut lines, mut pair) = (Vec::new(), Pair::open(self, from, to, scope).await?);
             for change in pair.changes(progress).await? {
                 let sides = &pair.sides;
-                let [mut gone, mut new] = [0, 1].map(|side| change.only_in(side).map(move |name| sides[side].path(name)));
+                let [mut gone, mut new] =
+                    [0, 1].map(|side| change.only_in(side).map(move |name| sides[side].path(name)));
                 lines.extend(std::iter::from_fn(|| match (gone.next(), new.next()) {
                     (Some(old), Some(new)) => Some(Difference::Renamed(old, new)),
                     (old, new) => old.map(Difference::Removed).or(new.map(Difference::Added)),
                 }));
-                let path = change.names[1].first().filter(|_| change.is_modified).map(|name| sides[1].path(name));
+                let path = change.names[1]
+                    .first()
+                    .filter(|_| change.is_modified)
+                    .map(|name| sides[1].path(name));
                 let counts = change.is_modified && (path.is_some() || scope.only.is_none());
                 lines.extend(counts.then(|| Difference::Modified(path.unwrap_or_default())));
             }
@@ -648,8 +904,10 @@ impl FileSystem {
 impl Difference {
     /// The first path of the line.
     pub fn path(&self) -> &Path {
-        let (Difference::Added(path) | Difference::Removed(path) | Difference::Modified(path) | Difference::Renamed(path, _)) =
-            self;
+        let (Difference::Added(path)
+        | Difference::Removed(path)
+        | Difference::Modified(path)
+        | Difference::Renamed(path, _)) = self;
         path
     }
 }

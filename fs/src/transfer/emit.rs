@@ -1,16 +1,20 @@
-//! Writes the steps of version 2: those that take a copy to a snapshot and mend what it lacks, or those that compare it with one.
+//! Writes the steps of version 2: those that take a copy to a snapshot and mend what it lacks, or
+//! those that compare it with one.
 //!
 //! A stream of changes passes the changed directories three times:
 //! 1. It names all that changes in the older snapshot, from the leaves up.
 //! 2. It gives the new names, from the top down.
 //! 3. It gives bytes and attributes, from the leaves up.
 //!
-//! Invariant: an inode that the source cannot read stops nothing. `Unreadable` replaces exactly one step, so positions stay valid.
+//! Invariant: an inode that the source cannot read stops nothing. `Unreadable` replaces exactly one
+//! step, so positions stay valid.
 
 use super::changes::{Change, Name, Pair, Piece, Scope, Side, TOP, pieces};
 use super::record::{Encoder, Facts, NewInode};
 use super::send::{BATCH_BYTES, INODE_BYTES, Sink, facts_of, new_inode};
-use super::step::{self, CHUNK_BYTES, Comparison, Entry, Fate, Header, Lacks, Purpose, Step, Was, Way};
+use super::step::{
+    self, CHUNK_BYTES, Comparison, Entry, Fate, Header, Lacks, Purpose, Step, Was, Way,
+};
 use crate::error::{FsError, Result};
 use crate::ops::FileSystem;
 use crate::snapshot::REQUEST_INODES;
@@ -21,7 +25,8 @@ use cluster::config::Snapshot;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The sender passes its frames on after this much work. Checksums are small, and a receiver gives up on a silent source.
+/// The sender passes its frames on after this much work. Checksums are small, and a receiver gives
+/// up on a silent source.
 const BATCH_WORK: u64 = 16 << 20;
 
 /// The stream that a caller wants.
@@ -48,10 +53,14 @@ struct Writer<'a> {
 }
 
 fn entry_of(name: &Name, ino: Ino) -> Entry {
-    Entry { name: name.name.clone(), number: ino.0 }
+    Entry {
+        name: name.name.clone(),
+        number: ino.0,
+    }
 }
 
-/// Separates damage, which concerns one inode, from the errors that end a stream. A name without an inode is damage too.
+/// Separates damage, which concerns one inode, from the errors that end a stream. A name without an
+/// inode is damage too.
 fn readable<T>(result: Result<T>) -> Result<std::result::Result<T, String>> {
     match result {
         Err(FsError::Stale) => Ok(Err("the snapshot has lost its inode".into())),
@@ -61,33 +70,76 @@ fn readable<T>(result: Result<T>) -> Result<std::result::Result<T, String>> {
 }
 
 fn data_bytes(pieces: &[Piece]) -> u64 {
-    pieces.iter().filter(|piece| !piece.is_hole).map(|piece| piece.bytes.end - piece.bytes.start).sum()
+    pieces
+        .iter()
+        .filter(|piece| !piece.is_hole)
+        .map(|piece| piece.bytes.end - piece.bytes.start)
+        .sum()
 }
 
 fn chunks(piece: &Piece) -> impl Iterator<Item = (u64, u64)> + use<> {
     let end = piece.bytes.end;
-    piece.bytes.clone().step_by(CHUNK_BYTES as usize).map(move |at| (at, CHUNK_BYTES.min(end - at)))
+    piece
+        .bytes
+        .clone()
+        .step_by(CHUNK_BYTES as usize)
+        .map(move |at| (at, CHUNK_BYTES.min(end - at)))
 }
 
 /// Reads the inodes of the next steps in one request.
 async fn preload(side: &Side<'_>, inodes: Vec<Ino>) {
-    side.view.disk().preload(&Vec::from_iter(inodes.iter().filter(|ino| **ino != TOP).map(|ino| ino.block()))).await;
+    side.view
+        .disk()
+        .preload(&Vec::from_iter(
+            inodes
+                .iter()
+                .filter(|ino| **ino != TOP)
+                .map(|ino| ino.block()),
+        ))
+        .await;
 }
 
 async fn was(side: &Side<'_>, ino: Ino, lacks: &Lacks) -> Result<Was> {
-    let inode = side.view.inode(if ino == TOP { side.top } else { ino }).await?;
-    let Facts { size, mtime, uid, gid, flags, xattrs, .. } = facts_of(&side.view, &inode).await?;
-    let stamp = lacks.get(&ino.0).is_none_or(|lack| lack.is_whole).then_some((size, mtime));
-    Ok(Was { kind: inode.kind(), stamp, rights: Some((uid, gid, step::sum_of_extras(flags, xattrs.iter()))) })
+    let inode = side
+        .view
+        .inode(if ino == TOP { side.top } else { ino })
+        .await?;
+    let Facts {
+        size,
+        mtime,
+        uid,
+        gid,
+        flags,
+        xattrs,
+        ..
+    } = facts_of(&side.view, &inode).await?;
+    let stamp = lacks
+        .get(&ino.0)
+        .is_none_or(|lack| lack.is_whole)
+        .then_some((size, mtime));
+    Ok(Was {
+        kind: inode.kind(),
+        stamp,
+        rights: Some((uid, gid, step::sum_of_extras(flags, xattrs.iter()))),
+    })
 }
 
 /// The old names of an inode, each with its fate.
 fn fates(change: &Change) -> Vec<(&Name, Fate)> {
     if change.is_whole || change.names[1].is_empty() {
-        return change.names[0].iter().map(|name| (name, Fate::Ends)).collect();
+        return change.names[0]
+            .iter()
+            .map(|name| (name, Fate::Ends))
+            .collect();
     }
-    let (gone, mut is_wanted) = (BTreeSet::from_iter(change.only_in(0)), change.only_in(1).next().is_some());
-    let fate = |name| match (gone.contains(name), (gone.is_empty() || gone.contains(name)) && std::mem::take(&mut is_wanted)) {
+    let (gone, mut is_wanted) = (
+        BTreeSet::from_iter(change.only_in(0)),
+        change.only_in(1).next().is_some(),
+    );
+    let fate = |name| match (
+        gone.contains(name),
+        (gone.is_empty() || gone.contains(name)) && std::mem::take(&mut is_wanted),
+    ) {
         (true, true) => (name, Fate::Waits),
         (true, false) => (name, Fate::Goes),
         (false, true) => (name, Fate::Shares),
@@ -112,30 +164,54 @@ impl Writer<'_> {
             self.encoder.add(&step);
         }
         if !self.encoder.add(&step) {
-            self.encoder.add(&Step::Unreadable(step.entry().cloned().unwrap_or_default(), "its attributes are too large".into()));
+            self.encoder.add(&Step::Unreadable(
+                step.entry().cloned().unwrap_or_default(),
+                "its attributes are too large".into(),
+            ));
         }
-        if self.encoder.bytes.len() >= BATCH_BYTES || self.done - self.passed >= BATCH_WORK || step == Step::End {
+        if self.encoder.bytes.len() >= BATCH_BYTES
+            || self.done - self.passed >= BATCH_WORK
+            || step == Step::End
+        {
             self.passed = self.done;
-            self.sink.send(std::mem::take(&mut self.encoder.bytes)).await.map_err(|_| FsError::Interrupted)?;
+            self.sink
+                .send(std::mem::take(&mut self.encoder.bytes))
+                .await
+                .map_err(|_| FsError::Interrupted)?;
         }
         Ok(())
     }
 
     /// Adds a step, or the news that the source cannot read what it needs.
     async fn add_if_readable(&mut self, entry: &Entry, step: Result<Step>) -> Result<()> {
-        self.add(readable(step)?.unwrap_or_else(|why| Step::Unreadable(entry.clone(), why))).await
+        self.add(readable(step)?.unwrap_or_else(|why| Step::Unreadable(entry.clone(), why)))
+            .await
     }
 
     fn advance(&mut self, bytes: u64) {
         self.done += bytes;
-        (self.progress)("sending", self.done, if self.total == 0 { 0 } else { self.total.max(self.done) });
+        (self.progress)(
+            "sending",
+            self.done,
+            if self.total == 0 {
+                0
+            } else {
+                self.total.max(self.done)
+            },
+        );
     }
 
-    /// Goes to a directory that the side has located. It climbs only to the first one that is on the way already.
+    /// Goes to a directory that the side has located. It climbs only to the first one that is on
+    /// the way already.
     fn go(&mut self, side: &Side<'_>, mut dir: Ino) {
         let (mut below, mut depth) = (Vec::new(), 0);
         while let Some((name, own)) = side.located(dir) {
-            if self.way.dirs.get(own - 1).is_some_and(|entry| entry.number == dir.0) {
+            if self
+                .way
+                .dirs
+                .get(own - 1)
+                .is_some_and(|entry| entry.number == dir.0)
+            {
                 depth = *own;
                 break;
             }
@@ -147,18 +223,36 @@ impl Writer<'_> {
     }
 
     /// Sends the bytes of an inode, or only their checksums.
-    async fn bytes(&mut self, view: &FileSystem, entry: &Entry, pieces: &[Piece], as_sums: bool) -> Result<()> {
+    async fn bytes(
+        &mut self,
+        view: &FileSystem,
+        entry: &Entry,
+        pieces: &[Piece],
+        as_sums: bool,
+    ) -> Result<()> {
         for piece in pieces {
             if piece.is_hole {
-                self.add(Step::Punch(entry.clone(), piece.bytes.start, piece.bytes.end - piece.bytes.start)).await?;
+                self.add(Step::Punch(
+                    entry.clone(),
+                    piece.bytes.start,
+                    piece.bytes.end - piece.bytes.start,
+                ))
+                .await?;
                 continue;
             }
             for (at, len) in chunks(piece) {
                 self.advance(len);
                 if !self.skips() {
-                    let data = view.read_unnoticed(Ino(entry.number), at, len as u32).await.map(|data| data.contiguous());
+                    let data = view
+                        .read_unnoticed(Ino(entry.number), at, len as u32)
+                        .await
+                        .map(|data| data.contiguous());
                     let step = |data: bytes::Bytes| {
-                        if as_sums { Step::Sum(at, len, step::sum(&data)) } else { Step::Write(entry.clone(), at, data) }
+                        if as_sums {
+                            Step::Sum(at, len, step::sum(&data))
+                        } else {
+                            Step::Write(entry.clone(), at, data)
+                        }
                     };
                     self.add_if_readable(entry, data.map(step)).await?;
                 }
@@ -168,13 +262,19 @@ impl Writer<'_> {
     }
 
     async fn facts(&mut self, side: &Side<'_>, entry: &Entry) -> Result<()> {
-        let ino = if entry.number == step::TOP { side.top } else { Ino(entry.number) };
+        let ino = if entry.number == step::TOP {
+            side.top
+        } else {
+            Ino(entry.number)
+        };
         let facts = async { facts_of(&side.view, &side.view.inode(ino).await?).await }.await;
         self.advance(INODE_BYTES);
-        self.add_if_readable(entry, facts.map(|facts| Step::Facts(entry.clone(), facts))).await
+        self.add_if_readable(entry, facts.map(|facts| Step::Facts(entry.clone(), facts)))
+            .await
     }
 
-    /// Sends or describes one name of a tree. `known` has the inodes with several names. Returns whether it is a directory.
+    /// Sends or describes one name of a tree. `known` has the inodes with several names. Returns
+    /// whether it is a directory.
     async fn visit(
         &mut self,
         side: &Side<'_>,
@@ -182,18 +282,39 @@ impl Writer<'_> {
         known: &mut BTreeSet<Ino>,
         how: Option<Comparison>,
     ) -> Result<bool> {
-        let (view, ino) = (&*side.view, if entry.number == step::TOP { side.top } else { Ino(entry.number) });
+        let (view, ino) = (
+            &*side.view,
+            if entry.number == step::TOP {
+                side.top
+            } else {
+                Ino(entry.number)
+            },
+        );
         let needs_bytes = !known.contains(&ino) && how.is_none_or(|how| how.is_thorough);
         let read = async {
             let inode = view.inode(ino).await?;
-            let runs = if needs_bytes { side.runs(&inode).await? } else { Vec::new() };
-            let facts = if how.is_some() { Some(facts_of(view, &inode).await?) } else { None };
+            let runs = if needs_bytes {
+                side.runs(&inode).await?
+            } else {
+                Vec::new()
+            };
+            let facts = if how.is_some() {
+                Some(facts_of(view, &inode).await?)
+            } else {
+                None
+            };
             Ok((new_inode(view, &inode).await?, inode, runs, facts))
         };
-        let (new, inode, runs, facts): (NewInode, Inode, _, _) = match readable(Box::pin(read).await)? {
-            Ok(all) => all,
-            Err(why) => return self.add(Step::Unreadable(entry.clone(), why)).await.map(|()| false),
-        };
+        let (new, inode, runs, facts): (NewInode, Inode, _, _) =
+            match readable(Box::pin(read).await)? {
+                Ok(all) => all,
+                Err(why) => {
+                    return self
+                        .add(Step::Unreadable(entry.clone(), why))
+                        .await
+                        .map(|()| false);
+                }
+            };
         let has_links = inode.links > 1 && !inode.is_directory();
         let is_first = !has_links || known.insert(ino);
         self.add(match facts {
@@ -203,7 +324,13 @@ impl Writer<'_> {
         })
         .await?;
         if needs_bytes {
-            self.bytes(view, entry, &pieces(None, (&inode, &runs), Vec::new()), how.is_some()).await?;
+            self.bytes(
+                view,
+                entry,
+                &pieces(None, (&inode, &runs), Vec::new()),
+                how.is_some(),
+            )
+            .await?;
         }
         if how.is_some() {
             self.advance(INODE_BYTES);
@@ -213,8 +340,15 @@ impl Writer<'_> {
         Ok(inode.is_directory())
     }
 
-    /// Sends or describes all below an entry of the present directory. Its memory grows with the depth and the hard links.
-    async fn tree(&mut self, side: &Side<'_>, top: Entry, known: &mut BTreeSet<Ino>, how: Option<Comparison>) -> Result<()> {
+    /// Sends or describes all below an entry of the present directory. Its memory grows with the
+    /// depth and the hard links.
+    async fn tree(
+        &mut self,
+        side: &Side<'_>,
+        top: Entry,
+        known: &mut BTreeSet<Ino>,
+        how: Option<Comparison>,
+    ) -> Result<()> {
         // Each directory has the depth of the one above, and the cookie of its next entries.
         let mut pending = vec![(top, self.way.dirs.len(), Some(0))];
         while let Some((dir, depth, cookie)) = pending.pop() {
@@ -233,7 +367,10 @@ impl Writer<'_> {
                 }
                 continue;
             };
-            let (entries, next) = match readable(side.list(if is_top { side.top } else { Ino(dir.number) }, cookie).await)? {
+            let (entries, next) = match readable(
+                side.list(if is_top { side.top } else { Ino(dir.number) }, cookie)
+                    .await,
+            )? {
                 Ok(listed) => listed,
                 Err(why) => {
                     self.way.truncate(depth);
@@ -244,7 +381,10 @@ impl Writer<'_> {
             pending.push((dir, depth, next));
             preload(side, entries.iter().map(|entry| entry.ino).collect()).await;
             for entry in entries {
-                let entry = Entry { name: entry.name, number: entry.ino.0 };
+                let entry = Entry {
+                    name: entry.name,
+                    number: entry.ino.0,
+                };
                 if Box::pin(self.visit(side, &entry, known, how)).await? {
                     pending.push((entry, self.way.dirs.len(), Some(0)));
                 }
@@ -254,40 +394,85 @@ impl Writer<'_> {
     }
 
     async fn compare(&mut self, side: &mut Side<'_>, lacks: &Lacks, how: Comparison) -> Result<()> {
-        let (mut known, is_doubted) = (BTreeSet::new(), |number| lacks.get(&number).is_some_and(|lack| lack.is_doubted));
+        let (mut known, is_doubted) = (BTreeSet::new(), |number| {
+            lacks.get(&number).is_some_and(|lack| lack.is_doubted)
+        });
         if how.is_thorough || is_doubted(step::TOP) {
-            self.visit(side, &Entry::default(), &mut known, Some(how)).await?;
-            return self.tree(side, Entry::default(), &mut known, Some(how)).await;
+            self.visit(side, &Entry::default(), &mut known, Some(how))
+                .await?;
+            return self
+                .tree(side, Entry::default(), &mut known, Some(how))
+                .await;
         }
-        for dir in Vec::from_iter(lacks.keys().filter(|number| is_doubted(**number)).map(|number| Ino(*number))) {
+        for dir in Vec::from_iter(
+            lacks
+                .keys()
+                .filter(|number| is_doubted(**number))
+                .map(|number| Ino(*number)),
+        ) {
             let _ = readable(side.locate(dir).await)?;
-            let Some((name, _)) = side.located(dir) else { continue };
+            let Some((name, _)) = side.located(dir) else {
+                continue;
+            };
             self.go(side, name.dir);
             if !self.way.dirs.iter().any(|above| is_doubted(above.number)) {
-                self.tree(side, entry_of(name, dir), &mut known, Some(how)).await?;
+                self.tree(side, entry_of(name, dir), &mut known, Some(how))
+                    .await?;
             }
         }
         Ok(())
     }
 
-    async fn departures(&mut self, side: &Side<'_>, changes: &[Change], lacks: &Lacks) -> Result<()> {
+    async fn departures(
+        &mut self,
+        side: &Side<'_>,
+        changes: &[Change],
+        lacks: &Lacks,
+    ) -> Result<()> {
         let (order, mut all) = (side.order(), Vec::new());
         for change in changes {
             let named = fates(change).into_iter().enumerate();
-            all.extend(named.map(|(at, (name, fate))| (name.dir, entry_of(name, change.ino), fate, at == 0, change.is_lost)));
+            all.extend(named.map(|(at, (name, fate))| {
+                (
+                    name.dir,
+                    entry_of(name, change.ino),
+                    fate,
+                    at == 0,
+                    change.is_lost,
+                )
+            }));
         }
-        for (dir, lack) in lacks.iter().filter(|(dir, _)| order.contains_key(&Ino(**dir))) {
-            let entries = lack.surplus.iter().map(|name| Entry { name: name.clone(), number: step::TOP });
+        for (dir, lack) in lacks
+            .iter()
+            .filter(|(dir, _)| order.contains_key(&Ino(**dir)))
+        {
+            let entries = lack.surplus.iter().map(|name| Entry {
+                name: name.clone(),
+                number: step::TOP,
+            });
             all.extend(entries.map(|entry| (Ino(*dir), entry, Fate::Aside, false, true)));
         }
         all.push((TOP, Entry::default(), Fate::Stays, true, false));
         all.sort_by_key(|(dir, ..)| Reverse(order.get(dir)));
         for some in all.chunks(REQUEST_INODES) {
-            preload(side, some.iter().map(|(_, entry, ..)| Ino(entry.number)).collect()).await;
+            preload(
+                side,
+                some.iter()
+                    .map(|(_, entry, ..)| Ino(entry.number))
+                    .collect(),
+            )
+            .await;
             for (dir, entry, fate, is_first, is_unknown) in some {
                 self.go(side, *dir);
-                let was = if *is_unknown { None } else { readable(was(side, Ino(entry.number), lacks).await)?.ok() };
-                let was = was.map(|was| Was { rights: was.rights.filter(|_| *is_first), ..was });
+                let was = if *is_unknown {
+                    None
+                } else {
+                    readable(was(side, Ino(entry.number), lacks).await)?.ok()
+                };
+                let was = was.map(|was| Was {
+                    rights: was.rights.filter(|_| *is_first),
+                    ..was
+                });
                 self.add(Step::Old(entry.clone(), was, *fate)).await?;
             }
         }
@@ -297,15 +482,24 @@ impl Writer<'_> {
     }
 
     async fn arrivals(&mut self, side: &Side<'_>, changes: &[Change]) -> Result<()> {
-        let mut all = Vec::from_iter(changes.iter().flat_map(|change| change.only_in(1).map(move |name| (name, change))));
-        let (order, mut left, mut made) = (side.order(), BTreeMap::<Ino, usize>::new(), BTreeSet::new());
+        let mut all = Vec::from_iter(
+            changes
+                .iter()
+                .flat_map(|change| change.only_in(1).map(move |name| (name, change))),
+        );
+        let (order, mut left, mut made) =
+            (side.order(), BTreeMap::<Ino, usize>::new(), BTreeSet::new());
         all.sort_by_key(|(name, _)| order.get(&name.dir));
-        all.iter().for_each(|(_, change)| *left.entry(change.ino).or_default() += 1);
+        all.iter()
+            .for_each(|(_, change)| *left.entry(change.ino).or_default() += 1);
         for some in all.chunks(REQUEST_INODES) {
             preload(side, some.iter().map(|(_, change)| change.ino).collect()).await;
             for (name, change) in some {
                 self.go(side, name.dir);
-                let (entry, left) = (entry_of(name, change.ino), left.entry(change.ino).or_insert(1));
+                let (entry, left) = (
+                    entry_of(name, change.ino),
+                    left.entry(change.ino).or_insert(1),
+                );
                 *left -= 1;
                 let is_last = *left == 0;
                 if !change.is_new() || !made.insert(change.ino) {
@@ -314,7 +508,12 @@ impl Writer<'_> {
                 }
                 let make = async {
                     let inode = side.view.inode(change.ino).await?;
-                    Ok(Step::Make(entry.clone(), new_inode(&side.view, &inode).await?, inode.size, is_last))
+                    Ok(Step::Make(
+                        entry.clone(),
+                        new_inode(&side.view, &inode).await?,
+                        inode.size,
+                        is_last,
+                    ))
                 };
                 self.add_if_readable(&entry, Box::pin(make).await).await?;
             }
@@ -323,7 +522,10 @@ impl Writer<'_> {
     }
 
     async fn contents(&mut self, side: &Side<'_>, changes: &[Change]) -> Result<()> {
-        let (order, mut all) = (side.order(), Vec::from_iter(changes.iter().filter(|change| !change.names[1].is_empty())));
+        let (order, mut all) = (
+            side.order(),
+            Vec::from_iter(changes.iter().filter(|change| !change.names[1].is_empty())),
+        );
         all.sort_by_key(|change| Reverse(order.get(&change.names[1][0].dir)));
         for some in all.chunks(REQUEST_INODES) {
             preload(side, some.iter().map(|change| change.ino).collect()).await;
@@ -331,7 +533,8 @@ impl Writer<'_> {
                 let name = &change.names[1][0];
                 self.go(side, name.dir);
                 let entry = entry_of(name, change.ino);
-                self.bytes(&side.view, &entry, &change.pieces, false).await?;
+                self.bytes(&side.view, &entry, &change.pieces, false)
+                    .await?;
                 self.facts(side, &entry).await?;
             }
         }
@@ -344,7 +547,14 @@ impl Writer<'_> {
         Box::pin(self.arrivals(&pair.sides[1], changes)).await?;
         self.way.truncate(0);
         for (ino, why) in &pair.damaged {
-            self.add(Step::Unreadable(Entry { number: ino.0, ..Entry::default() }, why.clone())).await?;
+            self.add(Step::Unreadable(
+                Entry {
+                    number: ino.0,
+                    ..Entry::default()
+                },
+                why.clone(),
+            ))
+            .await?;
         }
         Box::pin(self.contents(&pair.sides[1], changes)).await
     }
@@ -354,14 +564,21 @@ impl Writer<'_> {
 fn announce(header: &mut Header, pair: &Pair<'_>, changes: &[Change]) {
     header.plan = step::sum_of(&Vec::from_iter(pair.damaged.keys().map(|ino| ino.0)));
     for change in changes {
-        let counts = (change.ino.0, change.names[0].len(), change.names[1].len(), change.pieces.len(), change.is_whole);
+        let counts = (
+            change.ino.0,
+            change.names[0].len(),
+            change.names[1].len(),
+            change.pieces.len(),
+            change.is_whole,
+        );
         header.plan = step::sum_of(&(header.plan, counts, data_bytes(&change.pieces)));
         header.bytes[usize::from(!change.is_new())] += data_bytes(&change.pieces);
     }
 }
 
 impl FileSystem {
-    /// Writes a stream of version 2 from one snapshot, or from nothing, to another. A comparison needs only the second one.
+    /// Writes a stream of version 2 from one snapshot, or from nothing, to another. A comparison
+    /// needs only the second one.
     ///
     /// # Errors
     /// Those of [`FileSystem::send`].
@@ -369,13 +586,27 @@ impl FileSystem {
         &'a self,
         (from, to): (Option<&'a Snapshot>, &'a Snapshot),
         scope: &'a Scope,
-        Request { header, lacks, skipped }: &'a Request,
+        Request {
+            header,
+            lacks,
+            skipped,
+        }: &'a Request,
         sink: &'a Sink,
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let how = if let Purpose::Compare(how) = header.purpose { Some(how) } else { None };
-            let (mut begin, mut changed) = (Header { answers: step::sum_of(lacks), ..header.clone() }, None);
+            let how = if let Purpose::Compare(how) = header.purpose {
+                Some(how)
+            } else {
+                None
+            };
+            let (mut begin, mut changed) = (
+                Header {
+                    answers: step::sum_of(lacks),
+                    ..header.clone()
+                },
+                None,
+            );
             if let Some(from) = from.filter(|_| how.is_none()) {
                 let mut pair = Pair::open(self, from, to, scope).await?;
                 let changes = Box::pin(pair.changes_for(&header.exclude, lacks, progress)).await?;
@@ -383,13 +614,23 @@ impl FileSystem {
                 changed = Some((pair, changes));
             }
             let total = match &changed {
-                Some((_, changes)) => begin.bytes.iter().sum::<u64>() + changes.len() as u64 * INODE_BYTES,
+                Some((_, changes)) => {
+                    begin.bytes.iter().sum::<u64>() + changes.len() as u64 * INODE_BYTES
+                }
                 None => self.size_of(scope).await?,
             };
             let mut encoder = Encoder::of_version(2);
             encoder.add(&Step::Begin(Box::new(begin), *skipped));
-            let mut writer =
-                Writer { sink, encoder, way: Way::default(), skipped: *skipped, done: 0, passed: 0, total, progress };
+            let mut writer = Writer {
+                sink,
+                encoder,
+                way: Way::default(),
+                skipped: *skipped,
+                done: 0,
+                passed: 0,
+                total,
+                progress,
+            };
             if let Some((pair, changes)) = &changed {
                 Box::pin(writer.changes(pair, changes, lacks)).await?;
             } else {
@@ -397,13 +638,20 @@ impl FileSystem {
                 side.leave_out(&header.exclude[1]).await?;
                 match how {
                     Some(how) => Box::pin(writer.compare(&mut side, lacks, how)).await?,
-                    None => Box::pin(writer.tree(&side, Entry::default(), &mut BTreeSet::new(), None)).await?,
+                    None => {
+                        Box::pin(writer.tree(&side, Entry::default(), &mut BTreeSet::new(), None))
+                            .await?
+                    }
                 }
             }
             if writer.skipped > 0 {
-                return Err(FsError::Invalid("the position lies beyond the end of the stream"));
+                return Err(FsError::Invalid(
+                    "the position lies beyond the end of the stream",
+                ));
             }
-            self.require_snapshots(&Vec::from_iter(from.into_iter().chain([to]).map(|snapshot| snapshot.number)))?;
+            self.require_snapshots(&Vec::from_iter(
+                from.into_iter().chain([to]).map(|snapshot| snapshot.number),
+            ))?;
             writer.add(Step::End).await
         })
     }

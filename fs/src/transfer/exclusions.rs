@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 const PATTERNS_MAX: usize = 64;
 const PATTERN_BYTES_MAX: usize = 1024;
 
-/// A pattern with a slash is a path from the top of the stream. Any other matches names at each depth, and knows `*` and `?`.
+/// A pattern with a slash is a path from the top of the stream. Any other matches names at each
+/// depth, and knows `*` and `?`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exclusions(Vec<String>);
 
@@ -17,17 +18,35 @@ impl Exclusions {
     /// A sentence for the user.
     pub fn new(patterns: &[String]) -> Result<Exclusions, String> {
         let check = |pattern: &String| {
-            let names = Vec::from_iter(pattern.split('/').filter(|name| !name.is_empty() && *name != "."));
-            if names.is_empty() || names.contains(&"..") || pattern.len() > PATTERN_BYTES_MAX || pattern.contains('\0') {
-                return Err(format!("cannot exclude {pattern:?}; write a name like '*.tmp', or a path like /scratch"));
+            let names = Vec::from_iter(
+                pattern
+                    .split('/')
+                    .filter(|name| !name.is_empty() && *name != "."),
+            );
+            if names.is_empty()
+                || names.contains(&"..")
+                || pattern.len() > PATTERN_BYTES_MAX
+                || pattern.contains('\0')
+            {
+                return Err(format!(
+                    "cannot exclude {pattern:?}; write a name like '*.tmp', or a path like /scratch"
+                ));
             }
-            match (pattern.trim_end_matches('/').contains('/'), pattern.contains(['*', '?'])) {
-                (true, true) => Err(format!("cannot exclude {pattern:?}; only a pattern without '/' can have '*' or '?'")),
+            match (
+                pattern.trim_end_matches('/').contains('/'),
+                pattern.contains(['*', '?']),
+            ) {
+                (true, true) => Err(format!(
+                    "cannot exclude {pattern:?}; only a pattern without '/' can have '*' or '?'"
+                )),
                 (true, false) => Ok(format!("/{}", names.join("/"))),
                 (false, _) => Ok(names.concat()),
             }
         };
-        let all = patterns.iter().map(check).collect::<Result<std::collections::BTreeSet<_>, _>>()?;
+        let all = patterns
+            .iter()
+            .map(check)
+            .collect::<Result<std::collections::BTreeSet<_>, _>>()?;
         if all.len() > PATTERNS_MAX {
             return Err(format!("a copy can have at most {PATTERNS_MAX} exclusions"));
         }
@@ -41,17 +60,30 @@ impl Exclusions {
 
     /// The excluded paths.
     pub(super) fn paths(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter_map(|pattern| pattern.strip_prefix('/'))
+        self.0
+            .iter()
+            .filter_map(|pattern| pattern.strip_prefix('/'))
     }
 
     /// Whether a pattern excludes a name in the directory with this path.
-    pub(super) fn has<'a>(&self, dirs: &(impl Iterator<Item = &'a [u8]> + Clone), name: &'a [u8]) -> bool {
-        self.has_name(name) || self.paths().any(|path| path.split('/').map(str::as_bytes).eq(dirs.clone().chain([name])))
+    pub(super) fn has<'a>(
+        &self,
+        dirs: &(impl Iterator<Item = &'a [u8]> + Clone),
+        name: &'a [u8],
+    ) -> bool {
+        self.has_name(name)
+            || self.paths().any(|path| {
+                path.split('/')
+                    .map(str::as_bytes)
+                    .eq(dirs.clone().chain([name]))
+            })
     }
 
     /// Whether a pattern excludes this name at each depth.
     pub(super) fn has_name(&self, name: &[u8]) -> bool {
-        self.0.iter().any(|pattern| matches(pattern.as_bytes(), name))
+        self.0
+            .iter()
+            .any(|pattern| matches(pattern.as_bytes(), name))
     }
 }
 
@@ -62,11 +94,16 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
         match (pattern.get(wanted), star) {
             (Some(b'*'), _) => (wanted, star) = (wanted + 1, Some((wanted + 1, at))),
             (Some(b'?'), _) => {
-                let rest_of_letter = name[at + 1..].iter().take_while(|byte| **byte & 0xc0 == 0x80).count();
+                let rest_of_letter = name[at + 1..]
+                    .iter()
+                    .take_while(|byte| **byte & 0xc0 == 0x80)
+                    .count();
                 (wanted, at) = (wanted + 1, at + 1 + rest_of_letter);
             }
             (Some(byte), _) if *byte == name[at] => (wanted, at) = (wanted + 1, at + 1),
-            (_, Some((after, from))) => (wanted, at, star) = (after, from + 1, Some((after, from + 1))),
+            (_, Some((after, from))) => {
+                (wanted, at, star) = (after, from + 1, Some((after, from + 1)))
+            }
             (_, None) => return false,
         }
     }
@@ -79,11 +116,25 @@ mod tests {
 
     #[test]
     fn patterns_name_paths_or_names() {
-        let new = |patterns: &[&str]| Exclusions::new(&Vec::from_iter(patterns.iter().map(ToString::to_string)));
+        let new = |patterns: &[&str]| {
+            Exclusions::new(&Vec::from_iter(patterns.iter().map(ToString::to_string)))
+        };
         let all = new(&["*.t?p", "cache/", "a//b/", "/c"]).unwrap();
         assert_eq!(Vec::from_iter(all.paths()), ["a/b", "c"]);
-        assert!([".tmp", "x.t.täp", "cache"].iter().all(|name| all.has_name(name.as_bytes())));
-        assert!(!["x.tmpl", "c", "caches"].iter().any(|name| all.has_name(name.as_bytes())));
-        assert!(["", "/", "../x", "/a/*"].iter().all(|pattern| new(&[pattern]).is_err()));
+        assert!(
+            [".tmp", "x.t.täp", "cache"]
+                .iter()
+                .all(|name| all.has_name(name.as_bytes()))
+        );
+        assert!(
+            !["x.tmpl", "c", "caches"]
+                .iter()
+                .any(|name| all.has_name(name.as_bytes()))
+        );
+        assert!(
+            ["", "/", "../x", "/a/*"]
+                .iter()
+                .all(|pattern| new(&[pattern]).is_err())
+        );
     }
 }

@@ -7,7 +7,8 @@
 //! - Two receivers never work in one target.
 //!
 //! - `stage` keeps a stream apart until its end, and then runs the last step.
-//! - `effect` applies the steps of version 2, and `tree` the records of version 1. `facts` sets the attributes for both.
+//! - `effect` applies the steps of version 2, and `tree` the records of version 1. `facts` sets the
+//!   attributes for both.
 //! - `compare` finds what a copy lacks.
 //!
 //! Excludes: the snapshots of a target that is Pulsar (the caller).
@@ -66,7 +67,8 @@ pub struct TargetState {
     pub source: record::Path,
     /// The stream of version 1 that it has applied in part, and the number of its durable records.
     pub running: Option<(Subject, u64)>,
-    /// Whether it lacks files that it has refused. Later streams then skip such files too, because they build on them.
+    /// Whether it lacks files that it has refused. Later streams then skip such files too, because
+    /// they build on them.
     #[serde(default)]
     pub has_gaps: bool,
     /// The stream that it stages, or whose last step has not ended.
@@ -78,10 +80,12 @@ pub struct TargetState {
     /// The file system whose inodes have given the numbers of its lacks.
     #[serde(default)]
     pub numbered_by: [u8; 16],
-    /// The number of differences that the last comparison has found without mending them, and the first few.
+    /// The number of differences that the last comparison has found without mending them, and the
+    /// first few.
     #[serde(default)]
     pub differences: (u64, Vec<Note>),
-    /// The snapshot to which its lacks refer, if that is not the current one. The next stream must start there.
+    /// The snapshot to which its lacks refer, if that is not the current one. The next stream must
+    /// start there.
     #[serde(default)]
     pub compared: Option<Version>,
     /// Whether a dropped stream has left it between two snapshots.
@@ -109,9 +113,15 @@ impl Partial {
     /// The command that continues it.
     pub fn command(&self) -> String {
         let Subject { from, to, .. } = &self.subject;
-        let from = from.as_ref().map(|from| format!(" --from {}", from.name)).unwrap_or_default();
+        let from = from
+            .as_ref()
+            .map(|from| format!(" --from {}", from.name))
+            .unwrap_or_default();
         let format = if self.version > 1 { " --format 2" } else { "" };
-        format!("pulsar send FS@{}{from}{format} --resume {}", to.name, self.position)
+        format!(
+            "pulsar send FS@{}{from}{format} --resume {}",
+            to.name, self.position
+        )
     }
 }
 
@@ -165,7 +175,8 @@ pub struct Target<'a> {
     sync: Sync<'a>,
     /// The snapshots and streams that it has received.
     pub state: TargetState,
-    /// Whether a stream replaces a partial one, and one of version 1 continues without the files that the target refuses.
+    /// Whether a stream replaces a partial one, and one of version 1 continues without the files
+    /// that the target refuses.
     pub may_skip: bool,
     /// The space that each change needs besides its data.
     step_bytes: u64,
@@ -173,13 +184,24 @@ pub struct Target<'a> {
 }
 
 fn read_state(own: &OwnedFd) -> Result<TargetState> {
-    let file = match rustix::fs::openat(own, STATE, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+    let file = match rustix::fs::openat(
+        own,
+        STATE,
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    ) {
         Err(Errno::NOENT) => return Ok(TargetState::default()),
         file => File::from(file.map_err(cannot("read its state"))?),
     };
-    let mut state: TargetState = serde_json::from_reader(io::BufReader::new(file)).map_err(cannot("read its state"))?;
-    let is_gone = |name: &str| rustix::fs::statat(own, name, rustix::fs::AtFlags::SYMLINK_NOFOLLOW).err() == Some(Errno::NOENT);
-    state.run.take_if(|run| run.phase == Phase::Staging && is_gone(&format!("{RUN}/{}", LOGS[0])));
+    let mut state: TargetState =
+        serde_json::from_reader(io::BufReader::new(file)).map_err(cannot("read its state"))?;
+    let is_gone = |name: &str| {
+        rustix::fs::statat(own, name, rustix::fs::AtFlags::SYMLINK_NOFOLLOW).err()
+            == Some(Errno::NOENT)
+    };
+    state
+        .run
+        .take_if(|run| run.phase == Phase::Staging && is_gone(&format!("{RUN}/{}", LOGS[0])));
     // The administrator removes that directory.
     if is_gone(ASIDE) {
         state.tally.moved_aside = 0;
@@ -190,25 +212,45 @@ fn read_state(own: &OwnedFd) -> Result<TargetState> {
 impl TargetState {
     /// The stream that it has in part.
     pub fn partial(&self) -> Option<Partial> {
-        let staged = self.run.as_ref().map(|run| (&run.header.subject, run.version, run.position, run.is_full));
-        let (subject, version, position, is_full) =
-            staged.or(self.running.as_ref().map(|(subject, at)| (subject, 1, *at, false)))?;
-        Some(Partial { subject: subject.clone(), version, position, is_full })
+        let staged = self
+            .run
+            .as_ref()
+            .map(|run| (&run.header.subject, run.version, run.position, run.is_full));
+        let (subject, version, position, is_full) = staged.or(self
+            .running
+            .as_ref()
+            .map(|(subject, at)| (subject, 1, *at, false)))?;
+        Some(Partial {
+            subject: subject.clone(),
+            version,
+            position,
+            is_full,
+        })
     }
 
     /// The number of files that it lacks after its newest stream.
     pub fn newest_lacks(&self) -> usize {
-        self.run.as_ref().map_or(&self.tally, |run| &run.tally).lacks.len()
+        self.run
+            .as_ref()
+            .map_or(&self.tally, |run| &run.tally)
+            .lacks
+            .len()
     }
 
     /// The exclusions of the newest stream.
     pub fn newest_exclusions(&self) -> &Exclusions {
-        self.run.as_ref().map_or(&self.exclude, |run| &run.header.exclude[1])
+        self.run
+            .as_ref()
+            .map_or(&self.exclude, |run| &run.header.exclude[1])
     }
 
     /// Whether a stream has begun to change the copy, and has not ended.
     pub fn is_in_place(&self) -> bool {
-        self.running.is_some() || self.run.as_ref().is_some_and(|run| run.phase > Phase::Staging)
+        self.running.is_some()
+            || self
+                .run
+                .as_ref()
+                .is_some_and(|run| run.phase > Phase::Staging)
     }
 
     /// Whether a stream has arrived, and waits only for its last step.
@@ -223,10 +265,16 @@ impl TargetState {
 
     /// The number of differences that it asks for, and that no stream has tried to mend.
     pub fn pending(&self) -> u64 {
-        self.tally.lacks.values().filter(|lack| !lack.is_skipped || lack.is_doubted).map(compare::count).sum()
+        self.tally
+            .lacks
+            .values()
+            .filter(|lack| !lack.is_skipped || lack.is_doubted)
+            .map(compare::count)
+            .sum()
     }
 
-    /// Reads the state of a directory without changing anything. A missing directory has received nothing.
+    /// Reads the state of a directory without changing anything. A missing directory has received
+    /// nothing.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -244,20 +292,34 @@ impl<'a> Target<'a> {
     /// # Errors
     /// If it is not writable, or another receiver works in it.
     pub fn open(dir: &Path, sync: Sync<'a>) -> Result<Self> {
-        let root = rustix::fs::open(dir, DIRECTORY - OFlags::NOFOLLOW, Mode::empty()).map_err(cannot("open it"))?;
+        let root = rustix::fs::open(dir, DIRECTORY - OFlags::NOFOLLOW, Mode::empty())
+            .map_err(cannot("open it"))?;
         let own = tree::make_directory(&root, OWN_DIRECTORY).map_err(cannot("write in it"))?;
         // Another owner could exchange the inodes that wait there.
-        if rustix::fs::fstat(&own).map_err(cannot("open it"))?.st_uid != rustix::process::geteuid().as_raw() {
-            return Err(ReceiveError::Mismatch(format!("its directory {OWN_DIRECTORY} belongs to another user")));
+        if rustix::fs::fstat(&own).map_err(cannot("open it"))?.st_uid
+            != rustix::process::geteuid().as_raw()
+        {
+            return Err(ReceiveError::Mismatch(format!(
+                "its directory {OWN_DIRECTORY} belongs to another user"
+            )));
         }
         match rustix::fs::flock(&own, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => {
-                let text = "another stream is arriving there; a replication whose source has died ends within a minute";
+                let text = "another stream is arriving there; a replication whose source has died \
+                            ends within a minute";
                 return Err(ReceiveError::Mismatch(text.into()));
             }
             locked => locked.map_err(cannot("lock it"))?,
         }
-        Ok(Target { state: read_state(&own)?, root, own, sync, may_skip: false, step_bytes: 0, save_every: SAVE_EVERY })
+        Ok(Target {
+            state: read_state(&own)?,
+            root,
+            own,
+            sync,
+            may_skip: false,
+            step_bytes: 0,
+            save_every: SAVE_EVERY,
+        })
     }
 
     /// Tells that snapshots keep the target's old blocks, so that each change needs space.
@@ -271,7 +333,11 @@ impl<'a> Target<'a> {
         let make = || {
             let spare = rustix::fs::openat(&self.own, SPARE, flags, Mode::RUSR | Mode::WUSR)?;
             let lacks_space = (rustix::fs::fstat(&spare)?.st_blocks as u64) < SPARE_BYTES / 512;
-            if lacks_space { rustix::fs::fallocate(spare, rustix::fs::FallocateFlags::empty(), 0, SPARE_BYTES) } else { Ok(()) }
+            if lacks_space {
+                rustix::fs::fallocate(spare, rustix::fs::FallocateFlags::empty(), 0, SPARE_BYTES)
+            } else {
+                Ok(())
+            }
         };
         // A snapshot would keep the blocks of the spare file.
         let is_full = self.step_bytes == 0 && matches!(make(), Err(Errno::NOSPC | Errno::DQUOT));
@@ -286,12 +352,14 @@ impl<'a> Target<'a> {
     /// # Errors
     /// If the target refuses.
     pub fn empty_aside(&mut self) -> Result<()> {
-        tree::remove_all(&self.own, ASIDE.as_bytes()).map_err(cannot("remove the files that it has moved aside"))
+        tree::remove_all(&self.own, ASIDE.as_bytes())
+            .map_err(cannot("remove the files that it has moved aside"))
     }
 
     /// Frees the spare file if the target is full.
     fn use_spare(&self) -> bool {
-        let is_full = facts::free_bytes(&self.own).is_ok_and(|free| free.is_some_and(|free| free < SPARE_BYTES));
+        let is_full = facts::free_bytes(&self.own)
+            .is_ok_and(|free| free.is_some_and(|free| free < SPARE_BYTES));
         is_full && rustix::fs::unlinkat(&self.own, SPARE, rustix::fs::AtFlags::empty()).is_ok()
     }
 
@@ -299,10 +367,13 @@ impl<'a> Target<'a> {
     fn is_empty(&self) -> Result<bool> {
         let is_empty = |name: &[u8]| {
             let dir = rustix::fs::openat(&self.root, name, DIRECTORY, Mode::empty());
-            dir.and_then(|dir| tree::names_in(&dir)).is_ok_and(|names| names.is_empty())
+            dir.and_then(|dir| tree::names_in(&dir))
+                .is_ok_and(|names| names.is_empty())
         };
         let names = tree::names_in(&self.root).map_err(cannot("list it"))?;
-        Ok(names.iter().all(|name| name == OWN_DIRECTORY.as_bytes() || name == b"lost+found" && is_empty(name)))
+        Ok(names.iter().all(|name| {
+            name == OWN_DIRECTORY.as_bytes() || name == b"lost+found" && is_empty(name)
+        }))
     }
 
     /// Makes all changes durable, and then the state.
@@ -311,40 +382,83 @@ impl<'a> Target<'a> {
         tests::risk_death();
         (self.sync)(&self.root).map_err(cannot("make its changes durable"))?;
         let write = || {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let mut draft = File::from(rustix::fs::openat(&self.own, DRAFT, flags, Mode::RUSR | Mode::WUSR)?);
-            draft.write_all(&serde_json::to_vec(&self.state)?).and_then(|()| draft.sync_all())?;
+            let flags = OFlags::WRONLY
+                | OFlags::CREATE
+                | OFlags::TRUNC
+                | OFlags::NOFOLLOW
+                | OFlags::CLOEXEC;
+            let mut draft = File::from(rustix::fs::openat(
+                &self.own,
+                DRAFT,
+                flags,
+                Mode::RUSR | Mode::WUSR,
+            )?);
+            draft
+                .write_all(&serde_json::to_vec(&self.state)?)
+                .and_then(|()| draft.sync_all())?;
             rustix::fs::renameat(&self.own, DRAFT, &self.own, STATE)?;
             io::Result::Ok(rustix::fs::fsync(&self.own)?)
         };
-        write().or_else(|error| if self.use_spare() { write() } else { Err(error) }).map_err(cannot("store its state"))
+        write()
+            .or_else(|error| {
+                if self.use_spare() {
+                    write()
+                } else {
+                    Err(error)
+                }
+            })
+            .map_err(cannot("store its state"))
     }
 
     /// Whether the target has a part of this stream.
     pub fn continues(&self, subject: &Subject) -> bool {
-        let identity = |subject: &Subject| (subject.from.as_ref().map(|from| from.uuid), subject.to.uuid, subject.dir.clone());
-        self.state.partial().is_some_and(|own| identity(&own.subject) == identity(subject))
+        let identity = |subject: &Subject| {
+            (
+                subject.from.as_ref().map(|from| from.uuid),
+                subject.to.uuid,
+                subject.dir.clone(),
+            )
+        };
+        self.state
+            .partial()
+            .is_some_and(|own| identity(&own.subject) == identity(subject))
     }
 
     /// Fails unless the target can begin a stream.
     fn require_base(&self, subject: &Subject) -> Result<()> {
         let text = match (self.state.base(), &subject.from) {
             _ if self.state.is_torn && self.state.compared.is_none() => {
-                format!("a dropped stream has left it between two snapshots; {MENDS}, or a whole stream with --force replaces it")
+                format!(
+                    "a dropped stream has left it between two snapshots; {MENDS}, or a whole \
+                     stream with --force replaces it"
+                )
             }
             (Some(own), Some(from)) if from.name == own.name && from.uuid != own.uuid => {
-                format!("its snapshot {} differs from the source's; {MENDS}", own.name)
+                format!(
+                    "its snapshot {} differs from the source's; {MENDS}",
+                    own.name
+                )
             }
             (Some(own), from) if from.as_ref().is_none_or(|from| from.uuid != own.uuid) => {
-                format!("it has the snapshot {0}, so the stream must come from 'pulsar send --from {0}'", own.name)
+                format!(
+                    "it has the snapshot {0}, so the stream must come from 'pulsar send --from \
+                     {0}'",
+                    own.name
+                )
             }
             (Some(_), _) if self.state.source != subject.dir => {
-                format!("it is a copy of the directory {}, so 'pulsar send' needs that as --dir", self.state.source)
+                format!(
+                    "it is a copy of the directory {}, so 'pulsar send' needs that as --dir",
+                    self.state.source
+                )
             }
-            (None, Some(_)) => "it has received nothing yet, so the stream must come from 'pulsar send' without --from".into(),
-            (None, None) if !self.is_empty()? => {
-                "the first stream needs an empty directory; 'pulsar replicate verify --repair' adopts one with files".into()
-            }
+            (None, Some(_)) => "it has received nothing yet, so the stream must come from 'pulsar \
+                                send' without --from"
+                .into(),
+            (None, None) if !self.is_empty()? => "the first stream needs an empty directory; \
+                                                  'pulsar replicate verify --repair' adopts one \
+                                                  with files"
+                .into(),
             _ => return Ok(()),
         };
         Err(ReceiveError::Mismatch(text))
@@ -354,29 +468,56 @@ impl<'a> Target<'a> {
     fn wipe(&mut self) -> Result<()> {
         let mut names = tree::names_in(&self.root).map_err(cannot("list it"))?;
         names.retain(|name| name != OWN_DIRECTORY.as_bytes());
-        names.iter().try_for_each(|name| tree::remove_all(&self.root, name)).map_err(cannot("empty it"))?;
+        names
+            .iter()
+            .try_for_each(|name| tree::remove_all(&self.root, name))
+            .map_err(cannot("empty it"))?;
         self.state = TargetState::default();
         self.save()
     }
 
-    /// Makes sure that the target can take a stream, and drops a partial one that this replaces. Returns the stream's position.
-    fn admit(&mut self, Beginning { header, version, .. }: &Beginning) -> Result<u64> {
+    /// Makes sure that the target can take a stream, and drops a partial one that this replaces.
+    /// Returns the stream's position.
+    fn admit(
+        &mut self,
+        Beginning {
+            header, version, ..
+        }: &Beginning,
+    ) -> Result<u64> {
         let (subject, is_in_place) = (&header.subject, self.state.is_in_place());
-        let steps = |header: &Header| (header.source, header.exclude.clone(), header.answers, header.plan);
+        let steps = |header: &Header| {
+            (
+                header.source,
+                header.exclude.clone(),
+                header.answers,
+                header.plan,
+            )
+        };
         let replaces_all = self.may_skip && subject.from.is_none();
         if let Some(partial) = self.state.partial() {
-            let has_same_steps = self.state.run.as_ref().is_none_or(|run| steps(&run.header) == steps(header));
+            let has_same_steps = self
+                .state
+                .run
+                .as_ref()
+                .is_none_or(|run| steps(&run.header) == steps(header));
             let may_drop = match (self.continues(subject), is_in_place) {
-                (true, _) if partial.version == *version && has_same_steps => return Ok(partial.position),
+                (true, _) if partial.version == *version && has_same_steps => {
+                    return Ok(partial.position);
+                }
                 (true, true) => subject.is_replica || replaces_all,
                 (true, false) => true,
                 (false, true) => replaces_all,
-                (false, false) => (subject.is_replica || self.may_skip) && self.require_base(subject).map(|()| true)?,
+                (false, false) => {
+                    (subject.is_replica || self.may_skip)
+                        && self.require_base(subject).map(|()| true)?
+                }
             };
             if !may_drop {
                 let (name, command) = (&partial.subject.to.name, partial.command());
-                let text =
-                    format!("it has a part of {name}; finish that with '{command}', or drop it with 'pulsar receive --drop'");
+                let text = format!(
+                    "it has a part of {name}; finish that with '{command}', or drop it with \
+                     'pulsar receive --drop'"
+                );
                 return Err(ReceiveError::Mismatch(text));
             }
             self.drop_run()?;
@@ -386,39 +527,59 @@ impl<'a> Target<'a> {
         }
         self.require_base(subject)?;
         if subject.from.is_some() && header.exclude[0] != self.state.exclude {
-            let text =
-                format!("it leaves out {:?}, so 'pulsar send' needs just those as --exclude", self.state.exclude.patterns());
+            let text = format!(
+                "it leaves out {:?}, so 'pulsar send' needs just those as --exclude",
+                self.state.exclude.patterns()
+            );
             return Err(ReceiveError::Mismatch(text));
         }
         Ok(0)
     }
 
-    /// Reads a stream whose beginning the caller has read. Unless it is a comparison, [`Target::commit`] must follow.
-    /// Returns what the target has refused of a stream of version 1 in place.
+    /// Reads a stream whose beginning the caller has read. Unless it is a comparison,
+    /// [`Target::commit`] must follow. Returns what the target has refused of a stream of version 1
+    /// in place.
     ///
     /// # Errors
-    /// If the stream is bad, or does not fit the target. The stored position lets another stream continue.
-    pub fn take(&mut self, stream: &mut Decoder<impl Read>, beginning: &Beginning) -> Result<Omissions> {
+    /// If the stream is bad, or does not fit the target. The stored position lets another stream
+    /// continue.
+    pub fn take(
+        &mut self,
+        stream: &mut Decoder<impl Read>,
+        beginning: &Beginning,
+    ) -> Result<Omissions> {
         if let Purpose::Compare(how) = beginning.header.purpose {
-            return self.compare(stream, &beginning.header, how).map(|()| Omissions::default());
+            return self
+                .compare(stream, &beginning.header, how)
+                .map(|()| Omissions::default());
         }
         let (position, mut beginning) = (self.admit(beginning)?, beginning.clone());
         if beginning.skipped > position {
-            return Err(ReceiveError::Mismatch(format!("it lacks records of the stream; send it with --resume {position}")));
+            return Err(ReceiveError::Mismatch(format!(
+                "it lacks records of the stream; send it with --resume {position}"
+            )));
         }
-        // A whole stream needs no more space to stage, but the records of version 1 cannot move a tree afterwards.
+        // A whole stream needs no more space to stage, but the records of version 1 cannot move a
+        // tree afterwards.
         if beginning.header.subject.from.is_none() {
-            beginning.header.purpose = if beginning.version == 1 { Purpose::InPlace } else { Purpose::Stage };
+            beginning.header.purpose = if beginning.version == 1 {
+                Purpose::InPlace
+            } else {
+                Purpose::Stage
+            };
         }
-        let is_in_place = self.state.running.is_some() || beginning.header.purpose == Purpose::InPlace;
+        let is_in_place =
+            self.state.running.is_some() || beginning.header.purpose == Purpose::InPlace;
         if beginning.version == 1 && is_in_place && self.state.run.is_none() {
             let omissions = self.receive(stream, &beginning.header.subject, beginning.skipped)?;
             return self.end_in_place(&beginning.header).map(|()| omissions);
         }
-        self.stage(stream, &beginning).map(|()| Omissions::default())
+        self.stage(stream, &beginning)
+            .map(|()| Omissions::default())
     }
 
-    /// Drops the stream that the target has in part. If that has begun to change the copy, the copy is torn.
+    /// Drops the stream that the target has in part. If that has begun to change the copy, the copy
+    /// is torn.
     ///
     /// # Errors
     /// If the target refuses.
@@ -430,26 +591,47 @@ impl<'a> Target<'a> {
             // A full target may need the space of its staging directories first.
             let _ = self.save();
         } else if let Ok(dir) = self.run_directory() {
-            tree::remove_all(&dir, LOGS[0].as_bytes()).map_err(cannot("empty its staging directory"))?;
+            tree::remove_all(&dir, LOGS[0].as_bytes())
+                .map_err(cannot("empty its staging directory"))?;
             rustix::fs::fsync(&dir).map_err(cannot("empty its staging directory"))?;
         }
         self.clear(RUN).and_then(|()| self.clear(STAGING))?;
         // Without its log, a staged stream counts for nothing.
-        self.save().or_else(|error| if was_staged && !is_in_place { Ok(()) } else { Err(error) })
+        self.save().or_else(|error| {
+            if was_staged && !is_in_place {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        })
     }
 
-    /// Drops a stream on a target whose own snapshots tell what has changed. The next stream then finds that, and refuses.
+    /// Drops a stream on a target whose own snapshots tell what has changed. The next stream then
+    /// finds that, and refuses.
     ///
     /// # Errors
     /// If the target refuses.
     pub fn forget_stream(&mut self) -> Result<()> {
         (self.state.is_torn, self.state.compared) = (false, None);
-        if self.state.is_in_place() { self.end_stream() } else { self.drop_run() }
+        if self.state.is_in_place() {
+            self.end_stream()
+        } else {
+            self.drop_run()
+        }
     }
 
     /// Applies a stream of version 1 in place.
-    fn receive(&mut self, stream: &mut Decoder<impl Read>, subject: &Subject, skipped: u64) -> Result<Omissions> {
-        let mut position = self.state.running.as_ref().map_or(0, |(_, position)| *position);
+    fn receive(
+        &mut self,
+        stream: &mut Decoder<impl Read>,
+        subject: &Subject,
+        skipped: u64,
+    ) -> Result<Omissions> {
+        let mut position = self
+            .state
+            .running
+            .as_ref()
+            .map_or(0, |(_, position)| *position);
         // The last step of a staged stream must not stop halfway.
         let skips = self.state.run.is_some() || !self.state.tally.lacks.is_empty();
         if self.state.running.is_none() {
@@ -466,7 +648,8 @@ impl<'a> Target<'a> {
             if number == position {
                 match tree.apply(&record) {
                     Err(why @ ReceiveError::File(..))
-                        if self.may_skip || ((skips || self.state.has_gaps) && !tree.would_drop(&record)) =>
+                        if self.may_skip
+                            || ((skips || self.state.has_gaps) && !tree.would_drop(&record)) =>
                     {
                         if !std::mem::replace(&mut self.state.has_gaps, true) {
                             saved = self.store(subject, position)?;
@@ -497,18 +680,30 @@ impl<'a> Target<'a> {
     pub fn finish(&mut self, version: &Version, source: &record::Path) -> Result<()> {
         let state = &mut self.state;
         match state.run.take().filter(|run| run.phase == Phase::Done) {
-            Some(Run { header, version, tally, .. }) => {
+            Some(Run {
+                header,
+                version,
+                tally,
+                ..
+            }) => {
                 if header.subject.from.is_none() {
                     state.differences = Default::default();
                 }
-                state.numbered_by = if version > 1 { header.source } else { state.numbered_by };
+                state.numbered_by = if version > 1 {
+                    header.source
+                } else {
+                    state.numbered_by
+                };
                 let [_, exclude] = header.exclude;
                 (state.tally, state.exclude) = (tally, exclude);
             }
-            None if state.base().is_none_or(|base| base.uuid != version.uuid) => state.tally.lacks.clear(),
+            None if state.base().is_none_or(|base| base.uuid != version.uuid) => {
+                state.tally.lacks.clear()
+            }
             None => {}
         }
-        (state.current, state.source, state.compared, state.is_torn) = (Some(version.clone()), source.clone(), None, false);
+        (state.current, state.source, state.compared, state.is_torn) =
+            (Some(version.clone()), source.clone(), None, false);
         self.end_stream()?;
         self.keep_spare();
         Ok(())
@@ -522,14 +717,18 @@ impl<'a> Target<'a> {
     }
 
     fn clear(&self, staging: &str) -> Result<()> {
-        tree::remove_all(&self.own, staging.as_bytes()).map_err(cannot("empty its staging directory"))
+        tree::remove_all(&self.own, staging.as_bytes())
+            .map_err(cannot("empty its staging directory"))
     }
 }
 
 /// Removes a directory with all below it, whatever its modes and flags.
 pub(crate) fn remove_tree(dir: &Path) -> io::Result<()> {
     let above = rustix::fs::open(dir.parent().unwrap_or(dir), DIRECTORY, Mode::empty())?;
-    Ok(tree::remove_all(&above, dir.file_name().unwrap_or_default().as_encoded_bytes())?)
+    Ok(tree::remove_all(
+        &above,
+        dir.file_name().unwrap_or_default().as_encoded_bytes(),
+    )?)
 }
 
 impl Drop for Target<'_> {

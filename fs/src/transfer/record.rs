@@ -1,6 +1,7 @@
 //! The frames of a stream, and the records of version 1. `docs/format.md` describes them.
 //!
-//! Invariant: the types are the format of version 1. So their fields never change, and new variants need a new version.
+//! Invariant: the types are the format of version 1. So their fields never change, and new variants
+//! need a new version.
 
 use super::step::{Header, Step};
 use crate::ops::Flags;
@@ -29,31 +30,49 @@ impl Path {
     /// The path of a name in this directory.
     #[must_use]
     pub fn join(&self, name: &[u8]) -> Path {
-        Path([&self.0[..], if self.0.is_empty() { b"" } else { b"/" }, name].concat().into())
+        Path(
+            [
+                &self.0[..],
+                if self.0.is_empty() { b"" } else { b"/" },
+                name,
+            ]
+            .concat()
+            .into(),
+        )
     }
 
     /// The names, from the top down.
     pub fn names(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.split(|byte| *byte == b'/').filter(|_| !self.0.is_empty())
+        self.0
+            .split(|byte| *byte == b'/')
+            .filter(|_| !self.0.is_empty())
     }
 
     /// The directory, and the last name.
     #[must_use]
     pub fn split(&self) -> Option<(Path, Bytes)> {
         let start = self.0.len() - self.names().last()?.len();
-        Some((Path(self.0.slice(..start.saturating_sub(1))), self.0.slice(start..)))
+        Some((
+            Path(self.0.slice(..start.saturating_sub(1))),
+            self.0.slice(start..),
+        ))
     }
 
     /// Whether the path leads downwards, and not into the receiver's own directory.
     pub fn is_proper(&self) -> bool {
-        self.names().all(|name| check_name(name).is_ok() && name != b"." && name != b"..")
+        self.names()
+            .all(|name| check_name(name).is_ok() && name != b"." && name != b"..")
             && self.names().next() != Some(super::OWN_DIRECTORY.as_bytes())
     }
 }
 
 impl std::fmt::Display for Path {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?}", String::from_utf8_lossy(if self.0.is_empty() { b"." } else { &self.0 }))
+        write!(
+            f,
+            "{:?}",
+            String::from_utf8_lossy(if self.0.is_empty() { b"." } else { &self.0 })
+        )
     }
 }
 
@@ -113,7 +132,8 @@ pub struct Facts {
     pub xattrs: VecMap<Vec<u8>, Bytes>,
 }
 
-/// One step. The receiver may repeat all steps since the last barrier. Numbers are those of the source's inodes.
+/// One step. The receiver may repeat all steps since the last barrier. Numbers are those of the
+/// source's inodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
     /// The first record, with the number of records that the sender skips after it.
@@ -144,14 +164,20 @@ pub enum Record {
 
 pub(super) fn checksum(previous: &Checksum, record: &[u8]) -> Checksum {
     let mut sum = Checksum::default();
-    blake3::Hasher::new().update(previous).update(record).finalize_xof().fill(&mut sum);
+    blake3::Hasher::new()
+        .update(previous)
+        .update(record)
+        .finalize_xof()
+        .fill(&mut sum);
     sum
 }
 
 /// Gives an encoded record its frame. Returns the frame's checksum.
 pub(crate) fn frame(bytes: &mut Vec<u8>, previous: &Checksum, record: &[u8]) -> Checksum {
     let sum = checksum(previous, record);
-    [&(record.len() as u32).to_le_bytes()[..], &sum, record].iter().for_each(|part| bytes.extend_from_slice(part));
+    [&(record.len() as u32).to_le_bytes()[..], &sum, record]
+        .iter()
+        .for_each(|part| bytes.extend_from_slice(part));
     sum
 }
 
@@ -172,12 +198,18 @@ impl Default for Encoder {
 impl Encoder {
     /// Begins a stream.
     pub fn of_version(version: u32) -> Encoder {
-        Encoder { bytes: [&MAGIC[..], &version.to_le_bytes()].concat(), previous: Checksum::default() }
+        Encoder {
+            bytes: [&MAGIC[..], &version.to_le_bytes()].concat(),
+            previous: Checksum::default(),
+        }
     }
 
     /// Adds a record or a step. Returns false if it is too large.
     pub fn add(&mut self, record: &impl Serialize) -> bool {
-        let Some(encoded) = postcard::to_stdvec(record).ok().filter(|bytes| bytes.len() <= RECORD_BYTES_MAX) else {
+        let Some(encoded) = postcard::to_stdvec(record)
+            .ok()
+            .filter(|bytes| bytes.len() <= RECORD_BYTES_MAX)
+        else {
             return false;
         };
         self.previous = frame(&mut self.bytes, &self.previous, &encoded);
@@ -232,7 +264,15 @@ impl<R: Read> Decoder<R> {
     /// # Errors
     /// If the stream is foreign, damaged or cut off.
     pub fn begin(input: R) -> Result<(Self, Beginning), StreamError> {
-        let (mut decoder, mut magic, mut version) = (Decoder { input, bytes: 0, previous: Some([0; 16]) }, [0; 8], [0; 4]);
+        let (mut decoder, mut magic, mut version) = (
+            Decoder {
+                input,
+                bytes: 0,
+                previous: Some([0; 16]),
+            },
+            [0; 8],
+            [0; 4],
+        );
         decoder.fill(&mut magic)?;
         if magic != *MAGIC {
             return Err(StreamError::Foreign);
@@ -242,7 +282,13 @@ impl<R: Read> Decoder<R> {
         let version = u32::from_le_bytes(version);
         let (header, skipped) = match version {
             1 => match decoder.record()? {
-                Record::Begin(subject, skipped) => (Header { subject, ..Header::default() }, skipped),
+                Record::Begin(subject, skipped) => (
+                    Header {
+                        subject,
+                        ..Header::default()
+                    },
+                    skipped,
+                ),
                 _ => return Err(StreamError::Foreign),
             },
             2 => match decoder.step()? {
@@ -251,29 +297,50 @@ impl<R: Read> Decoder<R> {
             },
             other => return Err(StreamError::Version(other)),
         };
-        Ok((decoder, Beginning { header, version, skipped }))
+        Ok((
+            decoder,
+            Beginning {
+                header,
+                version,
+                skipped,
+            },
+        ))
     }
 
-    /// Reads the beginning of a stream of version 1. Returns its subject, and the number of records that the sender has skipped.
+    /// Reads the beginning of a stream of version 1. Returns its subject, and the number of records
+    /// that the sender has skipped.
     ///
     /// # Errors
     /// If the stream is foreign, damaged or cut off.
     pub fn open(input: R) -> Result<(Self, Subject, u64), StreamError> {
         match Decoder::begin(input)? {
-            (decoder, Beginning { header, version: 1, skipped }) => Ok((decoder, header.subject, skipped)),
+            (
+                decoder,
+                Beginning {
+                    header,
+                    version: 1,
+                    skipped,
+                },
+            ) => Ok((decoder, header.subject, skipped)),
             _ => Err(StreamError::Foreign),
         }
     }
 
     pub(super) fn of_log(input: R) -> Self {
-        Decoder { input, bytes: 0, previous: None }
+        Decoder {
+            input,
+            bytes: 0,
+            previous: None,
+        }
     }
 
     fn fill(&mut self, buffer: &mut [u8]) -> Result<(), StreamError> {
-        self.input.read_exact(buffer).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => StreamError::SnapshotPoint(self.bytes),
-            _ => StreamError::Input(error),
-        })
+        self.input
+            .read_exact(buffer)
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => StreamError::SnapshotPoint(self.bytes),
+                _ => StreamError::Input(error),
+            })
     }
 
     /// Reads the next record.
@@ -295,14 +362,18 @@ impl<R: Read> Decoder<R> {
     fn frame<T: DeserializeOwned>(&mut self) -> Result<T, StreamError> {
         let (mut length, mut sum) = ([0; 4], Checksum::default());
         self.fill(&mut length).and_then(|()| self.fill(&mut sum))?;
-        let length = Some(u32::from_le_bytes(length) as usize).filter(|length| *length <= RECORD_BYTES_MAX);
+        let length =
+            Some(u32::from_le_bytes(length) as usize).filter(|length| *length <= RECORD_BYTES_MAX);
         let mut encoded = vec![0; length.ok_or(StreamError::Damaged(self.bytes))?];
         self.fill(&mut encoded)?;
         let record = (checksum(&self.previous.unwrap_or_default(), &encoded) == sum)
             .then(|| postcard::from_bytes(&encoded).ok())
             .flatten();
         let record = record.ok_or(StreamError::Damaged(self.bytes))?;
-        (self.previous, self.bytes) = (self.previous.map(|_| sum), self.bytes + 20 + encoded.len() as u64);
+        (self.previous, self.bytes) = (
+            self.previous.map(|_| sum),
+            self.bytes + 20 + encoded.len() as u64,
+        );
         Ok(record)
     }
 }

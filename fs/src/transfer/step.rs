@@ -1,8 +1,10 @@
 //! Version 2 of the stream. `docs/format.md` describes its order.
 //!
-//! A step names an entry of one directory, to which `Up` and `Down` have led. So no step carries a path.
+//! A step names an entry of one directory, to which `Up` and `Down` have led. So no step carries a
+//! path.
 //!
-//! Invariant: the types are the format of version 2. So their fields never change, and new variants need a new version.
+//! Invariant: the types are the format of version 2. So their fields never change, and new variants
+//! need a new version.
 
 use super::Exclusions;
 use super::record::{Checksum, Facts, NewInode, Subject};
@@ -20,7 +22,8 @@ pub(super) const CHUNK_BYTES: u64 = 1 << 20;
 /// The attribute in which a copy keeps the owner, group and mode that its target refuses.
 pub(super) const OWNER_ATTRIBUTE: &[u8] = b"user.pulsar.owner";
 
-/// A name in the present directory, and the number of its inode. The empty name stands for the top directory.
+/// A name in the present directory, and the number of its inode. The empty name stands for the top
+/// directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The name, as the directory stores it.
@@ -32,7 +35,8 @@ pub struct Entry {
 /// How a stream compares a copy with a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// Whether it covers all names and bytes. Otherwise it covers the doubted directories, and trusts sizes and times.
+    /// Whether it covers all names and bytes. Otherwise it covers the doubted directories, and
+    /// trusts sizes and times.
     pub is_thorough: bool,
     /// Whether the target asks the next stream for all that differs.
     pub mends: bool,
@@ -65,7 +69,8 @@ pub struct Header {
     pub answers: Checksum,
     /// The checksum of the changes. Two streams with equal headers have the same steps.
     pub plan: Checksum,
-    /// The bytes of data for new files, and for files that the copy has. A whole stream does not know them.
+    /// The bytes of data for new files, and for files that the copy has. A whole stream does not
+    /// know them.
     pub bytes: [u64; 2],
 }
 
@@ -76,7 +81,8 @@ pub struct Was {
     pub kind: FileKind,
     /// Its size and the last change of its data, unless the target has said that it differs.
     pub stamp: Option<(u64, Time)>,
-    /// Its owner, its group, and the checksum of its attributes and flags. Only its first name has them.
+    /// Its owner, its group, and the checksum of its attributes and flags. Only its first name has
+    /// them.
     pub rights: Option<(u32, u32, Checksum)>,
 }
 
@@ -124,7 +130,8 @@ pub enum Step {
     Unreadable(Entry, String),
     /// The copy should have this inode. The flag tells whether it has several names.
     Has(Entry, NewInode, Facts, bool),
-    /// The checksum of the last file's bytes at an offset, with a length. Bytes without a checksum are zeros.
+    /// The checksum of the last file's bytes at an offset, with a length. Bytes without a checksum
+    /// are zeros.
     Sum(u64, u64, Checksum),
     /// The directory has no further names.
     Listed,
@@ -135,10 +142,18 @@ pub enum Step {
 impl Step {
     pub(super) fn entry(&self) -> Option<&Entry> {
         match self {
-            Step::Down(entry) | Step::Old(entry, ..) | Step::Make(entry, ..) | Step::Put(entry, _) => Some(entry),
+            Step::Down(entry)
+            | Step::Old(entry, ..)
+            | Step::Make(entry, ..)
+            | Step::Put(entry, _) => Some(entry),
             Step::Write(entry, ..) | Step::Punch(entry, ..) | Step::Facts(entry, _) => Some(entry),
             Step::Unreadable(entry, _) | Step::Has(entry, ..) => Some(entry),
-            Step::Begin(..) | Step::Up(_) | Step::Named | Step::Sum(..) | Step::Listed | Step::End => None,
+            Step::Begin(..)
+            | Step::Up(_)
+            | Step::Named
+            | Step::Sum(..)
+            | Step::Listed
+            | Step::End => None,
         }
     }
 }
@@ -192,21 +207,29 @@ pub(super) fn sum_of(value: &impl Serialize) -> Checksum {
     sum(&postcard::to_stdvec(value).unwrap_or_default())
 }
 
-/// Whether an attribute belongs to the target, and not to the copy. The target's own policy labels its files.
+/// Whether an attribute belongs to the target, and not to the copy. The target's own policy labels
+/// its files.
 pub(super) fn is_targets_own(name: &[u8]) -> bool {
     name == b"security.selinux" || name == OWNER_ATTRIBUTE
 }
 
 /// The checksum of an inode's flags, and of its attributes in the order of their names.
-pub(super) fn sum_of_extras<'a>(flags: Flags, xattrs: impl Iterator<Item = (&'a Vec<u8>, &'a Bytes)>) -> Checksum {
-    sum_of(&(flags, Vec::from_iter(xattrs.filter(|(name, _)| !is_targets_own(name)))))
+pub(super) fn sum_of_extras<'a>(
+    flags: Flags,
+    xattrs: impl Iterator<Item = (&'a Vec<u8>, &'a Bytes)>,
+) -> Checksum {
+    sum_of(&(
+        flags,
+        Vec::from_iter(xattrs.filter(|(name, _)| !is_targets_own(name))),
+    ))
 }
 
 /// The directories from the top down to the present one, and how many of them a reader knows.
 #[derive(Debug, Default)]
 pub(super) struct Way {
     pub(super) dirs: Vec<Entry>,
-    /// The number of directories that the reader shares, and the number that it has. A new reader can be anywhere.
+    /// The number of directories that the reader shares, and the number that it has. A new reader
+    /// can be anywhere.
     shared: usize,
     told: Option<usize>,
 }
@@ -230,7 +253,10 @@ impl Way {
     /// The steps that lead the reader here.
     pub(super) fn tell(&mut self) -> Vec<Step> {
         let up = (self.told != Some(self.shared)).then_some(Step::Up(self.shared as u32));
-        let steps = up.into_iter().chain(self.dirs[self.shared..].iter().cloned().map(Step::Down)).collect();
+        let steps = up
+            .into_iter()
+            .chain(self.dirs[self.shared..].iter().cloned().map(Step::Down))
+            .collect();
         (self.shared, self.told) = (self.dirs.len(), Some(self.dirs.len()));
         steps
     }

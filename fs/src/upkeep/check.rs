@@ -1,9 +1,12 @@
-//! `fsck`: checks a file system while programs use it, in a bounded amount of memory. It changes nothing.
+//! `fsck`: checks a file system while programs use it, in a bounded amount of memory. It changes
+//! nothing.
 //!
-//! The disks store each fact twice. A pointer and a tag both name a block's owner, and an entry and a parent record both
-//! describe a name. So the check needs no map of the file system:
-//! 1. The `survey` reads all structures in disk order, without tokens. It finds the inodes whose facts do not add up.
-//! 2. A change in progress looks the same. So the check then `examine`s each of these suspects under its tokens.
+//! The disks store each fact twice. A pointer and a tag both name a block's owner, and an entry and
+//! a parent record both describe a name. So the check needs no map of the file system:
+//! 1. The `survey` reads all structures in disk order, without tokens. It finds the inodes whose
+//!    facts do not add up.
+//! 2. A change in progress looks the same. So the check then `examine`s each of these suspects
+//!    under its tokens.
 //!
 //! Excludes: the contents of files (the scrub of `mirror`), repairs (`repair`).
 
@@ -30,7 +33,10 @@ use survey::{Accounts, Survey};
 
 /// Maximum number of issues of each kind in a report. Further ones are only counted.
 pub const ISSUES_MAX: usize = 1000;
-const SHARE: Share = Share { factor: 2, pause_max: Duration::from_millis(100) };
+const SHARE: Share = Share {
+    factor: 2,
+    pause_max: Duration::from_millis(100),
+};
 
 /// Result of a check. On a file system in use, the totals are approximate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,7 +89,8 @@ impl Report {
     }
 }
 
-/// Receives the progress of long work: the name of the current step, and its finished and total parts.
+/// Receives the progress of long work: the name of the current step, and its finished and total
+/// parts.
 pub type Progress<'a> = &'a mut (dyn FnMut(&str, u64, u64) + Send);
 
 impl FileSystem {
@@ -95,7 +102,10 @@ impl FileSystem {
         Box::pin(async move {
             self.sync().await?;
             let (disk, usage) = (self.disk(), self.disk().usage().await?);
-            let mut report = Report { blocks: usage.blocks, ..Report::default() };
+            let mut report = Report {
+                blocks: usage.blocks,
+                ..Report::default()
+            };
             if !self.check_top(&mut report).await? {
                 return Ok(report);
             }
@@ -103,12 +113,20 @@ impl FileSystem {
             let mut pace = Pace::new(SHARE, Some(self.activity()));
             while let Some(batch) = sweep.next(disk).await? {
                 let done = report.blocks_used;
-                let mut tell = || progress("reading structures", done, done.max(usage.blocks - usage.free));
+                let mut tell = || {
+                    progress(
+                        "reading structures",
+                        done,
+                        done.max(usage.blocks - usage.free),
+                    )
+                };
                 tell();
                 survey.add(&batch, &mut report, &mut tell).await?;
                 pace.give_way(self.activity()).await;
             }
-            let Some(suspects) = survey.suspects() else { return Ok(report) };
+            let Some(suspects) = survey.suspects() else {
+                return Ok(report);
+            };
             let (mut sweep, mut done, used) = (Sweep::new(disk), 0, report.blocks_used);
             while let Some(batch) = sweep.next(disk).await? {
                 let mut tell = || progress("examining suspects", done, used.max(done));
@@ -128,15 +146,25 @@ impl FileSystem {
         })
     }
 
-    /// Fails if an inode has damaged structures, or a pointer whose first `blocks` blocks disagree with their tags.
+    /// Fails if an inode has damaged structures, or a pointer whose first `blocks` blocks disagree
+    /// with their tags.
     pub(crate) async fn require_whole(&self, ino: Ino, blocks: u32) -> Result<()> {
-        let Some(inode) = present(walk::peek(self.disk(), ino).await)? else { return Ok(()) };
+        let Some(inode) = present(walk::peek(self.disk(), ino).await)? else {
+            return Ok(());
+        };
         let mut report = Report::default();
-        Examiner::new(self, &Accounts::new(1), &mut report).pointers(&inode, blocks).await?;
-        if report.is_sound() { Ok(()) } else { Err(FsError::corrupt(ino.block(), "the inode needs a repair")) }
+        Examiner::new(self, &Accounts::new(1), &mut report)
+            .pointers(&inode, blocks)
+            .await?;
+        if report.is_sound() {
+            Ok(())
+        } else {
+            Err(FsError::corrupt(ino.block(), "the inode needs a repair"))
+        }
     }
 
-    /// Checks the superblock and the root directory. Returns false if the key of the name hash is lost with them.
+    /// Checks the superblock and the root directory. Returns false if the key of the name hash is
+    /// lost with them.
     async fn check_top(&self, report: &mut Report) -> Result<bool> {
         let (stored, block) = (Frozen::of(self.shared_disk()), first_block(self.disk())?);
         let read = async { Superblock::decode(&stored.read(self.whole(), block).await?, block) };
@@ -150,7 +178,8 @@ impl FileSystem {
     }
 }
 
-/// Separates errors that end the whole work (outer) from those of one damaged or vanished object (inner).
+/// Separates errors that end the whole work (outer) from those of one damaged or vanished object
+/// (inner).
 pub(crate) fn damage<T>(result: Result<T>) -> Result<Result<T>> {
     match result {
         Err(error) if !error.is_damage() && error != FsError::Stale => Err(error),

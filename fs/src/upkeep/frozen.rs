@@ -1,5 +1,6 @@
-//! A read-only disk, backed by a [`BlockSource`]. With it, all read operations of [`FileSystem`](crate::FileSystem) work on the
-//! disks of a stopped cluster. A check uses it to read a running cluster without tokens.
+//! A read-only disk, backed by a [`BlockSource`]. With it, all read operations of
+//! [`FileSystem`](crate::FileSystem) work on the disks of a stopped cluster. A check uses it to
+//! read a running cluster without tokens.
 //!
 //! Tokens are always granted, and every change is refused as if no space was left.
 
@@ -7,7 +8,8 @@ use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, MirrorId};
 use lru::LruCache;
 use parking_lot::Mutex;
 use sld::{
-    Block, BlockRead, Disk, DiskError, Extent, FlushTarget, Kind, ObjectId, Operation, Tag, TokenSet, Upcalls, Usage, Use, Want,
+    Block, BlockRead, Disk, DiskError, Extent, FlushTarget, Kind, ObjectId, Operation, Tag,
+    TokenSet, Upcalls, Usage, Use, Want,
 };
 use std::any::Any;
 use std::num::NonZeroUsize;
@@ -19,12 +21,24 @@ const CACHE_BLOCKS: NonZeroUsize = NonZeroUsize::new((16 << 20) / BLOCK_SIZE).un
 /// The blocks of a file system as its disks store them.
 pub trait BlockSource: Send + Sync {
     /// See [`Disk::stored`].
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>>;
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>>;
     /// Reads blocks for their owners. A block that is free or has another owner fails by itself.
-    fn owned<'a>(&'a self, blocks: &'a [(ObjectId, BlockNo)]) -> BoxFuture<'a, Result<Vec<Result<Block, DiskError>>, DiskError>> {
+    fn owned<'a>(
+        &'a self,
+        blocks: &'a [(ObjectId, BlockNo)],
+    ) -> BoxFuture<'a, Result<Vec<Result<Block, DiskError>>, DiskError>> {
         Box::pin(async move {
-            let stored = self.stored(&Vec::from_iter(blocks.iter().map(|(_, block)| *block))).await?;
-            Ok(blocks.iter().zip(stored).map(|((object, block), read)| owned(*object, *block, read)).collect())
+            let stored = self
+                .stored(&Vec::from_iter(blocks.iter().map(|(_, block)| *block)))
+                .await?;
+            Ok(blocks
+                .iter()
+                .zip(stored)
+                .map(|((object, block), read)| owned(*object, *block, read))
+                .collect())
         })
     }
     /// See [`Disk::tags`].
@@ -39,7 +53,10 @@ pub trait BlockSource: Send + Sync {
 struct Stored(Arc<dyn Disk>);
 
 impl BlockSource for Stored {
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
         self.0.stored(blocks)
     }
 
@@ -67,7 +84,11 @@ pub struct Frozen {
 impl Frozen {
     /// A disk with the contents of a source.
     pub fn new(source: Arc<dyn BlockSource>) -> Self {
-        Frozen { source, cache: Mutex::new(LruCache::sparse(CACHE_BLOCKS)), ahead: Mutex::default() }
+        Frozen {
+            source,
+            cache: Mutex::new(LruCache::sparse(CACHE_BLOCKS)),
+            ahead: Mutex::default(),
+        }
     }
 
     /// Reads a disk that is in use, past its tokens and caches.
@@ -77,11 +98,19 @@ impl Frozen {
 
     /// Like [`Disk::preload`], for any blocks.
     pub(crate) async fn preload_owned(&self, blocks: &[(ObjectId, BlockNo)]) {
-        let missing = Vec::from_iter(blocks.iter().copied().filter(|key| !self.cache.lock().contains(key)));
+        let missing = Vec::from_iter(
+            blocks
+                .iter()
+                .copied()
+                .filter(|key| !self.cache.lock().contains(key)),
+        );
         if missing.is_empty() {
             return;
         }
-        for (key, data) in missing.iter().zip(self.source.owned(&missing).await.unwrap_or_default()) {
+        for (key, data) in missing
+            .iter()
+            .zip(self.source.owned(&missing).await.unwrap_or_default())
+        {
             data.into_iter().for_each(|data| self.remember(*key, &data));
         }
     }
@@ -93,7 +122,11 @@ impl Frozen {
 }
 
 /// Rejects a block that is free, or whose owner does not match the pointer.
-fn owned(object: ObjectId, block: BlockNo, BlockRead { tag, data, .. }: BlockRead) -> Result<Block, DiskError> {
+fn owned(
+    object: ObjectId,
+    block: BlockNo,
+    BlockRead { tag, data, .. }: BlockRead,
+) -> Result<Block, DiskError> {
     match tag.kind {
         Kind::Super => Ok(data),
         kind if kind != Kind::Free && object == ObjectId::Inode(tag.owner) => Ok(data),
@@ -121,13 +154,21 @@ impl Disk for Frozen {
         Box::pin(async move {
             let ahead = {
                 let mut ahead = self.ahead.lock();
-                if ahead.contains(&(object, block)) { std::mem::take(&mut *ahead) } else { Vec::new() }
+                if ahead.contains(&(object, block)) {
+                    std::mem::take(&mut *ahead)
+                } else {
+                    Vec::new()
+                }
             };
             self.preload_owned(&ahead).await;
             if let Some(data) = self.try_read(object, block) {
                 return Ok(data);
             }
-            let data = self.read_many(object, &[block]).await?.pop().ok_or(DiskError::NoSuchBlock(block))?;
+            let data = self
+                .read_many(object, &[block])
+                .await?
+                .pop()
+                .ok_or(DiskError::NoSuchBlock(block))?;
             self.cache.lock().put((object, block), data.clone());
             Ok(data)
         })
@@ -138,14 +179,27 @@ impl Disk for Frozen {
     }
 
     /// Reads the contents of files, which are not kept in memory.
-    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+    fn read_many<'a>(
+        &'a self,
+        object: ObjectId,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
         Box::pin(async move {
-            self.source.owned(&Vec::from_iter(blocks.iter().map(|block| (object, *block)))).await?.into_iter().collect()
+            self.source
+                .owned(&Vec::from_iter(blocks.iter().map(|block| (object, *block))))
+                .await?
+                .into_iter()
+                .collect()
         })
     }
 
     fn read_ahead(&self, blocks: &[(ObjectId, BlockNo)]) {
-        let inodes = Vec::from_iter(blocks.iter().copied().filter(|(object, block)| *object == ObjectId::Inode(block.pack())));
+        let inodes = Vec::from_iter(
+            blocks
+                .iter()
+                .copied()
+                .filter(|(object, block)| *object == ObjectId::Inode(block.pack())),
+        );
         if !inodes.is_empty() {
             *self.ahead.lock() = inodes;
         }
@@ -153,11 +207,21 @@ impl Disk for Frozen {
 
     fn preload<'a>(&'a self, inodes: &'a [BlockNo]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            self.preload_owned(&Vec::from_iter(inodes.iter().map(|block| (ObjectId::Inode(block.pack()), *block)))).await;
+            self.preload_owned(&Vec::from_iter(
+                inodes
+                    .iter()
+                    .map(|block| (ObjectId::Inode(block.pack()), *block)),
+            ))
+            .await;
         })
     }
 
-    fn alloc(&self, _use: Use, _near: Option<BlockNo>, _count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
+    fn alloc(
+        &self,
+        _use: Use,
+        _near: Option<BlockNo>,
+        _count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
         Box::pin(async move { Err(DiskError::NoSpace) })
     }
 
@@ -179,7 +243,10 @@ impl Disk for Frozen {
         Box::pin(async move { Ok(()) })
     }
 
-    fn flush_quietly<'a>(&'a self, _targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+    fn flush_quietly<'a>(
+        &'a self,
+        _targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
         Box::pin(async move { Ok(()) })
     }
 
@@ -195,8 +262,15 @@ impl Disk for Frozen {
 
     fn usage(&self) -> BoxFuture<'_, Result<Usage, DiskError>> {
         Box::pin(async move {
-            let blocks = self.mirrors().iter().map(|(_, blocks)| u64::from(*blocks)).sum();
-            Ok(Usage { blocks, ..Usage::default() })
+            let blocks = self
+                .mirrors()
+                .iter()
+                .map(|(_, blocks)| u64::from(*blocks))
+                .sum();
+            Ok(Usage {
+                blocks,
+                ..Usage::default()
+            })
         })
     }
 
@@ -204,7 +278,10 @@ impl Disk for Frozen {
         self.source.tags(first, count)
     }
 
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
         self.source.stored(blocks)
     }
 

@@ -1,24 +1,31 @@
 //! The online collector: removes the leftovers of crashes, while the file system is in use.
 //!
-//! A sweep over the tags checks for each block whether its owner still points to it, under the owner's token:
+//! A sweep over the tags checks for each block whether its owner still points to it, under the
+//! owner's token:
 //! - A tree, data or attribute block that its owner does not point to is freed.
-//! - An inode without parent records that is not open anywhere is freed with everything that it owns.
-//! - An inode that has parent records, but no readable entry for any of them, is never freed. Neither is a removed directory
-//!   with names in it. They get a name in `lost+found` (`ops::rescue`). Records without an entry are dropped after that. If a
-//!   repair can give the inode its name back (`repair`), it stays as it is.
+//! - An inode without parent records that is not open anywhere is freed with everything that it
+//!   owns.
+//! - An inode that has parent records, but no readable entry for any of them, is never freed.
+//!   Neither is a removed directory with names in it. They get a name in `lost+found`
+//!   (`ops::rescue`). Records without an entry are dropped after that. If a repair can give the
+//!   inode its name back (`repair`), it stays as it is.
 //! - The unsettled names of a directory are settled.
 //! - An inode without its names gets them from its directories. Repairs need them (`Inode::names`).
 //! - Unfinished truncations are finished.
 //! - Blocks that only deleted snapshots needed are freed (`snapshot::expire`).
 //! - Wrong counts of blocks and directories are corrected (`counts`).
 //!
-//! It takes tokens only for directories, and for files that do not look sound on the disks (`screen`).
+//! It takes tokens only for directories, and for files that do not look sound on the disks
+//! (`screen`).
 //!
-//! Before it changes an inode, it makes sure that all copies agree on it. In doubt it skips the inode (`leaks`).
+//! Before it changes an inode, it makes sure that all copies agree on it. In doubt it skips the
+//! inode (`leaks`).
 //!
-//! The size of a batch bounds the memory. A run can stop anywhere, and another one can continue from the position that it reports.
+//! The size of a batch bounds the memory. A run can stop anywhere, and another one can continue
+//! from the position that it reports.
 //!
-//! Excludes: damage (`check`), and sharing the work between nodes (two collectors in one place only waste time).
+//! Excludes: damage (`check`), and sharing the work between nodes (two collectors in one place only
+//! waste time).
 
 mod counts;
 mod leaks;
@@ -37,7 +44,8 @@ use cluster::{BlockNo, BoxFuture};
 use serde::{Deserialize, Serialize};
 use sld::{After, Mode};
 
-/// The name in the entry that matches a parent record. Without an entry: the block where it would be, if there is one.
+/// The name in the entry that matches a parent record. Without an entry: the block where it would
+/// be, if there is one.
 pub(crate) type Found = std::result::Result<Bytes, Option<BlockNo>>;
 
 /// Options of a run.
@@ -47,7 +55,8 @@ pub struct GcOptions {
     pub dry_run: bool,
     /// Where to start. `None` means at the first block.
     pub from: Option<BlockNo>,
-    /// No person has asked for this run. It leaves the contents of damaged directories to a repair, which can restore their paths.
+    /// No person has asked for this run. It leaves the contents of damaged directories to a repair,
+    /// which can restore their paths.
     pub is_automatic: bool,
 }
 
@@ -73,7 +82,8 @@ pub struct GcReport {
     pub truncations: u64,
     /// Number of names that were settled.
     pub names: u64,
-    /// Number of objects that were skipped, because of damage or because `lost+found` could not take them.
+    /// Number of objects that were skipped, because of damage or because `lost+found` could not
+    /// take them.
     pub skipped: u64,
     /// Where the next run must continue; `None` at the end.
     pub next: Option<BlockNo>,
@@ -92,7 +102,10 @@ impl FileSystem {
         Box::pin(async move {
             let mut sweep = Sweep::new(self.disk());
             sweep.position = options.from.unwrap_or_default();
-            let mut report = GcReport { blocks: sweep.sizes.blocks(), ..GcReport::default() };
+            let mut report = GcReport {
+                blocks: sweep.sizes.blocks(),
+                ..GcReport::default()
+            };
             while let Some(batch) = sweep.next(self.disk()).await? {
                 if !options.dry_run {
                     report.skipped += self.expire_among(&batch).await?;
@@ -104,7 +117,11 @@ impl FileSystem {
                 }
                 for (owner, blocks) in owners {
                     let freed = self.free_leaks(Ino(owner), &blocks, options.dry_run).await;
-                    skip_in_doubt(Ino(owner), freed.map(|freed| report.leaked += freed), &mut report)?;
+                    skip_in_doubt(
+                        Ino(owner),
+                        freed.map(|freed| report.leaked += freed),
+                        &mut report,
+                    )?;
                 }
                 report.swept = sweep.swept;
                 if !progress(&report) {
@@ -116,8 +133,14 @@ impl FileSystem {
         })
     }
 
-    /// Handles an inode: its names if it is a directory, its counts, its parent records, and whether it is still needed.
-    async fn collect_inode(&self, ino: Ino, options: GcOptions, report: &mut GcReport) -> Result<()> {
+    /// Handles an inode: its names if it is a directory, its counts, its parent records, and
+    /// whether it is still needed.
+    async fn collect_inode(
+        &self,
+        ino: Ino,
+        options: GcOptions,
+        report: &mut GcReport,
+    ) -> Result<()> {
         let dry_run = options.dry_run;
         let (inode, records) = {
             let (_tokens, inode) = self.load_to_read(ino).await?;
@@ -128,7 +151,8 @@ impl FileSystem {
         if records.len() != inode.links as usize || inode.flags & MENDED != 0 {
             return Err(FsError::corrupt(ino.block(), "the inode needs a repair"));
         }
-        let (is_directory, orphan, lacks_names) = (inode.is_directory(), inode.is_orphan(), inode.lacks_names());
+        let (is_directory, orphan, lacks_names) =
+            (inode.is_directory(), inode.is_orphan(), inode.lacks_names());
         if inode.flags & RESIDUE != 0 && !orphan {
             if !dry_run {
                 self.require_current(ino).await?;
@@ -151,13 +175,17 @@ impl FileSystem {
             match self.has_entry(ino, *record).await {
                 Ok(Ok(name)) => names.push((record.hash, name)),
                 Ok(Err(_)) => stale.push(*record),
-                // The directory block with this name is damaged, so no program can reach the inode by it.
+                // The directory block with this name is damaged, so no program can reach the inode
+                // by it.
                 Err(error) if error.is_damage() => hidden.push(*record),
                 Err(error) => return Err(error),
             }
         }
         if options.is_automatic && !hidden.is_empty() {
-            return Err(FsError::corrupt(ino.block(), "the inode's directory is damaged"));
+            return Err(FsError::corrupt(
+                ino.block(),
+                "the inode's directory is damaged",
+            ));
         }
         if !dry_run && ((orphan && !self.is_open(ino)) || !stale.is_empty() || lacks_names) {
             self.require_current(ino).await?;
@@ -168,15 +196,26 @@ impl FileSystem {
         if lacks_names && !names.is_empty() && !dry_run {
             self.add_names(ino, names).await?;
         }
-        for (record, is_hidden) in hidden.iter().map(|record| (record, true)).chain(stale.iter().map(|record| (record, false))) {
+        for (record, is_hidden) in hidden
+            .iter()
+            .map(|record| (record, true))
+            .chain(stale.iter().map(|record| (record, false)))
+        {
             // A repair gives the directory this name back (`repair`).
-            if self.inode(Ino(record.dir)).await.is_ok_and(|dir| is_hidden || dir.flags & MENDED != 0) {
+            if self
+                .inode(Ino(record.dir))
+                .await
+                .is_ok_and(|dir| is_hidden || dir.flags & MENDED != 0)
+            {
                 report.skipped += 1;
                 return Ok(());
             }
         }
-        let is_lost =
-            if orphan { is_directory && self.has_names(ino).await? } else { stale.len() + hidden.len() == records.len() };
+        let is_lost = if orphan {
+            is_directory && self.has_names(ino).await?
+        } else {
+            stale.len() + hidden.len() == records.len()
+        };
         if is_lost && !self.collect_lost(ino, &records, dry_run, report).await? {
             return Ok(());
         }
@@ -184,7 +223,10 @@ impl FileSystem {
             stale.append(&mut hidden);
         }
         for record in stale {
-            report.records += u64::from(self.patiently(|| self.drop_stale_record(ino, record, dry_run)).await?);
+            report.records += u64::from(
+                self.patiently(|| self.drop_stale_record(ino, record, dry_run))
+                    .await?,
+            );
         }
         if !orphan || is_lost {
             return Ok(());
@@ -198,15 +240,28 @@ impl FileSystem {
         match self.reclaim(ino).await {
             Ok(freed) => report.orphans += u64::from(freed),
             // The orphan stays, and the collector continues with other inodes.
-            Err(error) if error.is_damage() => tracing::error!(%ino, %error, "cannot free a removed inode; run fsck"),
+            Err(error) if error.is_damage() => {
+                tracing::error!(%ino, %error, "cannot free a removed inode; run fsck")
+            }
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Gives an inode that has lost its names one in `lost+found`. Returns false if the inode stays as it is.
-    async fn collect_lost(&self, ino: Ino, records: &[Parent], dry_run: bool, report: &mut GcReport) -> Result<bool> {
-        let rescued = if dry_run { Ok(true) } else { self.patiently(|| self.rescue(ino, records)).await };
+    /// Gives an inode that has lost its names one in `lost+found`. Returns false if the inode stays
+    /// as it is.
+    async fn collect_lost(
+        &self,
+        ino: Ino,
+        records: &[Parent],
+        dry_run: bool,
+        report: &mut GcReport,
+    ) -> Result<bool> {
+        let rescued = if dry_run {
+            Ok(true)
+        } else {
+            self.patiently(|| self.rescue(ino, records)).await
+        };
         match rescued {
             Ok(true) => {
                 tracing::warn!(%ino, dry_run, "an inode has no name; moving it to lost+found");
@@ -237,15 +292,22 @@ impl FileSystem {
             let listed: Vec<Listed> = {
                 let _tokens = self.tokens(&[(dir.object(), Mode::Shared)]).await?;
                 let source = Source::disk(self.disk());
-                let Some(inode) = present(self.load(source, dir).await)?.filter(Inode::is_directory) else { return Ok(()) };
+                let Some(inode) =
+                    present(self.load(source, dir).await)?.filter(Inode::is_directory)
+                else {
+                    return Ok(());
+                };
                 directory::list(source, &inode, position, 256).await?
             };
-            let Some(last) = listed.last() else { return Ok(()) };
+            let Some(last) = listed.last() else {
+                return Ok(());
+            };
             position = last.position;
             for name in listed.iter().filter(|name| name.flagged()) {
                 report.names += 1;
                 if !dry_run && let Some(entry) = name.candidates.first() {
-                    self.require_current_entry(entry.record(dir, name.hash)).await?;
+                    self.require_current_entry(entry.record(dir, name.hash))
+                        .await?;
                     for candidate in &name.candidates {
                         self.require_current(candidate.ino).await?;
                     }
@@ -279,11 +341,16 @@ impl FileSystem {
             }
             // Write after the inodes by which the entries were judged (rules 8a, 10).
             let judged: Vec<After> = resolved.judged().collect();
-            let write = work.put(dir, resolved.hash, &bucket, resolved.counter, &judged).await?;
+            let write = work
+                .put(dir, resolved.hash, &bucket, resolved.counter, &judged)
+                .await?;
             let now = self.now();
             let mut orphans = Vec::new();
             for entry in resolved.valid.iter().skip(1) {
-                orphans.extend(work.drop_record(entry.ino, entry.record(dir, resolved.hash), now, write).await?);
+                orphans.extend(
+                    work.drop_record(entry.ino, entry.record(dir, resolved.hash), now, write)
+                        .await?,
+                );
             }
             drop(work.commit().await?);
             self.free_later(orphans).await;
@@ -302,9 +369,14 @@ impl FileSystem {
     pub(crate) async fn find_entry(&self, ino: Ino, record: Parent) -> Result<Found> {
         let source = Source::disk(self.disk());
         let dir = present(self.load(source, Ino(record.dir)).await)?;
-        let Some(dir) = dir.filter(Inode::is_directory) else { return Ok(Err(None)) };
+        let Some(dir) = dir.filter(Inode::is_directory) else {
+            return Ok(Err(None));
+        };
         let (bucket, leaf) = directory::bucket(source, &dir, record.hash).await?;
-        let found = bucket.entries.into_iter().find(|entry| entry.ino == ino && entry.seq == record.seq);
+        let found = bucket
+            .entries
+            .into_iter()
+            .find(|entry| entry.ino == ino && entry.seq == record.seq);
         Ok(found.map(|entry| entry.name).ok_or(Some(leaf.block)))
     }
 
@@ -317,15 +389,27 @@ impl FileSystem {
     }
 
     /// Drops a parent record that has no entry. Returns false if it has one after all, or is gone.
-    pub(crate) async fn drop_stale_record(&self, ino: Ino, record: Parent, dry_run: bool) -> Result<bool> {
-        let mut locks = Locks::new([(ino.object(), Mode::Exclusive), (Ino(record.dir).object(), Mode::Shared)]);
+    pub(crate) async fn drop_stale_record(
+        &self,
+        ino: Ino,
+        record: Parent,
+        dry_run: bool,
+    ) -> Result<bool> {
+        let mut locks = Locks::new([
+            (ino.object(), Mode::Exclusive),
+            (Ino(record.dir).object(), Mode::Shared),
+        ]);
         let mut work = self.begin_for(Duty::Upkeep, &mut locks).await?;
-        let Err(leaf) = self.find_readable_entry(ino, record).await? else { return Ok(false) };
+        let Err(leaf) = self.find_readable_entry(ino, record).await? else {
+            return Ok(false);
+        };
         if present(work.load(ino).await)?.is_none() {
             return Ok(false);
         }
         let inode = work.inodes.get_mut(&ino).ok_or(FsError::Stale)?;
-        let Some(change) = parents::remove(&mut work.tx, inode, record).await? else { return Ok(false) };
+        let Some(change) = parents::remove(&mut work.tx, inode, record).await? else {
+            return Ok(false);
+        };
         if dry_run {
             return Ok(true);
         }
@@ -342,7 +426,8 @@ impl FileSystem {
 /// Lets the run continue after an error that concerns one inode.
 pub(crate) fn skip_in_doubt(ino: Ino, result: Result<()>, report: &mut GcReport) -> Result<()> {
     match result {
-        // The inode is gone or changing, or the mirror has just replaced an outdated copy and reported that.
+        // The inode is gone or changing, or the mirror has just replaced an outdated copy and
+        // reported that.
         Err(FsError::Stale | FsError::Again) => Ok(()),
         Err(error) if error.is_damage() || error == FsError::NoSpace => {
             tracing::warn!(%ino, %error, "the collector skips an inode");

@@ -1,4 +1,5 @@
-//! Work on a whole file system: the collector, the check, the repair, and the readers of stopped disks.
+//! Work on a whole file system: the collector, the check, the repair, and the readers of stopped
+//! disks.
 
 pub mod check;
 pub mod dump;

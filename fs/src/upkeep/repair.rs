@@ -1,8 +1,9 @@
 //! Repairs the damage that a check has found, while programs use the file system.
 //!
-//! A repair first takes everything that another copy still has. It then rebuilds each structure from the other side of its
-//! facts: a directory from parent records, a file's tree from tags, an inode from its entry. It frees nothing. Afterwards the
-//! collector corrects counts, and moves inodes without a name to `lost+found`.
+//! A repair first takes everything that another copy still has. It then rebuilds each structure
+//! from the other side of its facts: a directory from parent records, a file's tree from tags, an
+//! inode from its entry. It frees nothing. Afterwards the collector corrects counts, and moves
+//! inodes without a name to `lost+found`.
 //!
 //! Invariants:
 //! - Each step is an ordinary operation, so a second repair continues after a crash.
@@ -22,7 +23,8 @@ use cluster::{BlockNo, BoxFuture};
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// Maximum number of rounds. A round can uncover further damage, and a report lists only so many issues.
+/// Maximum number of rounds. A round can uncover further damage, and a report lists only so many
+/// issues.
 const ROUNDS_MAX: usize = 100;
 
 /// Returns whether all copies have been available since the repair began.
@@ -59,21 +61,45 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Change::Superblock => write!(f, "write the superblock again"),
-            Change::Root => write!(f, "rebuild the root directory; only root can use it until you set its owner and mode"),
+            Change::Root => write!(
+                f,
+                "rebuild the root directory; only root can use it until you set its owner and mode"
+            ),
             Change::Child(name) if name.entry.kind == FileKind::Directory => {
-                write!(f, "rebuild the directory {name}; only root can use it until you set its owner and mode")
+                write!(
+                    f,
+                    "rebuild the directory {name}; only root can use it until you set its owner \
+                     and mode"
+                )
             }
             Change::Child(name) => write!(f, "move the remains of {name} to lost+found"),
             Change::Inode => write!(f, "move its remains to lost+found"),
-            Change::Fields => write!(f, "correct its inode, and drop unreadable attributes and links"),
+            Change::Fields => write!(
+                f,
+                "correct its inode, and drop unreadable attributes and links"
+            ),
             Change::Counter(_) => write!(f, "raise its counter of names"),
-            Change::Remove(name) => write!(f, "remove the entry {name}; a file without another name goes to lost+found"),
+            Change::Remove(name) => write!(
+                f,
+                "remove the entry {name}; a file without another name goes to lost+found"
+            ),
             Change::Names => write!(f, "give it its missing names back"),
             Change::QuotaFile => {
-                write!(f, "drop the damaged quotas; check the limits with 'pulsar quota list', and set them again")
+                write!(
+                    f,
+                    "drop the damaged quotas; check the limits with 'pulsar quota list', and set \
+                     them again"
+                )
             }
-            Change::History => write!(f, "drop the damaged blocks from its snapshots; reading them there fails"),
-            Change::Extents => write!(f, "rebuild its list of blocks; check its contents, because missing blocks read as zeros"),
+            Change::History => write!(
+                f,
+                "drop the damaged blocks from its snapshots; reading them there fails"
+            ),
+            Change::Extents => write!(
+                f,
+                "rebuild its list of blocks; check its contents, because missing blocks read as \
+                 zeros"
+            ),
         }
     }
 }
@@ -85,8 +111,7 @@ impl FileSystem {
     /// The changes that the issues of a check call for, unless another copy has the blocks.
     pub fn plan_repair<'a>(&'a self, found: &'a Report) -> BoxFuture<'a, Vec<(Ino, Change)>> {
         Box::pin(async move {
-            let leads_to =
-                |ino: Ino, issue: &Issue| matches!(&issue.problem, Problem::DamagedEntry(name) if name.entry.ino == ino);
+            let leads_to = |ino: Ino, issue: &Issue| matches!(&issue.problem, Problem::DamagedEntry(name) if name.entry.ino == ino);
             let mut plan = Vec::new();
             for Issue { ino, problem } in &found.issues {
                 let change = match problem {
@@ -94,21 +119,30 @@ impl FileSystem {
                     | Problem::Tree(FsError::TooNew(_))
                     | Problem::Fields(FsError::TooNew(_)) => continue,
                     Problem::Superblock(_) => Change::Superblock,
-                    Problem::Inode(_) | Problem::Tree(_) if self.disk().snapshots().quota_file == Some(ino.0) => {
+                    Problem::Inode(_) | Problem::Tree(_)
+                        if self.disk().snapshots().quota_file == Some(ino.0) =>
+                    {
                         Change::QuotaFile
                     }
                     Problem::NoRoot if self.superblock().hash_key != [0; 16] => Change::Root,
                     Problem::DamagedEntry(name) => Change::Child(name.clone()),
-                    Problem::Inode(_) if *ino != self.root() && !found.issues.iter().any(|issue| leads_to(*ino, issue)) => {
+                    Problem::Inode(_)
+                        if *ino != self.root()
+                            && !found.issues.iter().any(|issue| leads_to(*ino, issue)) =>
+                    {
                         Change::Inode
                     }
                     Problem::History(_) => Change::History,
-                    Problem::Fields(_) | Problem::Tree(_) | Problem::WrongPointer(_) if self.is_removed(*ino).await => {
+                    Problem::Fields(_) | Problem::Tree(_) | Problem::WrongPointer(_)
+                        if self.is_removed(*ino).await =>
+                    {
                         Change::History
                     }
                     Problem::Fields(_) => Change::Fields,
                     Problem::CounterTooLow(seq) => Change::Counter(*seq),
-                    Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) => Change::Remove(name.clone()),
+                    Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) => {
+                        Change::Remove(name.clone())
+                    }
                     Problem::Tree(_) | Problem::WrongPointer(_) | Problem::Mended => {
                         match self.inode(*ino).await.map(|inode| inode.kind()) {
                             Ok(FileKind::Directory) => Change::Names,
@@ -127,16 +161,28 @@ impl FileSystem {
     }
 
     /// Brings all outdated copies of blocks up to date, and then checks the file system.
-    pub fn take_from_copies<'a>(&'a self, found: Report, progress: Progress<'a>) -> BoxFuture<'a, Result<Report>> {
+    pub fn take_from_copies<'a>(
+        &'a self,
+        found: Report,
+        progress: Progress<'a>,
+    ) -> BoxFuture<'a, Result<Report>> {
         Box::pin(async move {
             let (sizes, mut position, mut done) = (Sizes::of(self.disk()), BlockNo::default(), 0);
             while let Some(blocks) = sizes.next(position, TAGS_MAX) {
                 if !self.disk().compare(blocks).await? {
-                    // A copy may have missed the first request. Other nodes may have cached an outdated version.
+                    // A copy may have missed the first request. Other nodes may have cached an
+                    // outdated version.
                     self.disk().compare(blocks).await?;
-                    let tags = self.disk().tags(blocks.start, blocks.len).await.unwrap_or_default();
-                    let owners: BTreeSet<Ino> =
-                        tags.iter().map(|tag| Ino(tag.owner)).filter(|ino| sizes.contain(ino.block(), 1)).collect();
+                    let tags = self
+                        .disk()
+                        .tags(blocks.start, blocks.len)
+                        .await
+                        .unwrap_or_default();
+                    let owners: BTreeSet<Ino> = tags
+                        .iter()
+                        .map(|tag| Ino(tag.owner))
+                        .filter(|ino| sizes.contain(ino.block(), 1))
+                        .collect();
                     for ino in owners {
                         self.read_anew(ino).await?;
                     }
@@ -150,9 +196,17 @@ impl FileSystem {
             }
             // A scrub may have replaced outdated versions that caches still have.
             for issue in &found.issues {
-                let mut inodes: Vec<Ino> = self.records(issue.ino).await.iter().flatten().map(|record| Ino(record.dir)).collect();
+                let mut inodes: Vec<Ino> = self
+                    .records(issue.ino)
+                    .await
+                    .iter()
+                    .flatten()
+                    .map(|record| Ino(record.dir))
+                    .collect();
                 inodes.push(issue.ino);
-                if let Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) = &issue.problem {
+                if let Problem::EntryWithoutInode(name) | Problem::WrongEntry(name, _) =
+                    &issue.problem
+                {
                     inodes.push(name.entry.ino);
                 }
                 inodes.retain(|ino| sizes.contain(ino.block(), 1));
@@ -164,10 +218,12 @@ impl FileSystem {
         })
     }
 
-    /// Repairs what a check has found. No collector may run meanwhile. Returns the changes, and the report of a later check.
+    /// Repairs what a check has found. No collector may run meanwhile. Returns the changes, and the
+    /// report of a later check.
     ///
     /// # Errors
-    /// `Again` if a copy went missing; `NoSpace`; those of the disk. A second repair then continues.
+    /// `Again` if a copy went missing; `NoSpace`; those of the disk. A second repair then
+    /// continues.
     pub fn repair<'a>(
         &'a self,
         found: Report,
@@ -175,10 +231,17 @@ impl FileSystem {
         progress: Progress<'a>,
     ) -> BoxFuture<'a, Result<(Vec<Tried>, Report)>> {
         Box::pin(async move {
-            let (mut found, mut tried) = (self.take_from_copies(found, progress).await?, Vec::<Tried>::new());
+            let (mut found, mut tried) = (
+                self.take_from_copies(found, progress).await?,
+                Vec::<Tried>::new(),
+            );
             for _ in 0..ROUNDS_MAX {
                 let mut plan = self.plan_repair(&found).await;
-                plan.retain(|(ino, change)| !tried.iter().any(|before| (before.0, &before.1) == (*ino, change)));
+                plan.retain(|(ino, change)| {
+                    !tried
+                        .iter()
+                        .any(|before| (before.0, &before.1) == (*ino, change))
+                });
                 // An inode's name may turn up in a later round, and it says more about the inode.
                 if plan.iter().any(|(_, change)| *change != Change::Inode) {
                     plan.retain(|(_, change)| *change != Change::Inode);
@@ -201,22 +264,44 @@ impl FileSystem {
         })
     }
 
-    async fn apply(&self, plan: Vec<(Ino, Change)>, is_whole: IsWhole<'_>, progress: Progress<'_>) -> Result<Vec<Tried>> {
-        let all = |wanted: Change| -> BTreeSet<Ino> { plan.iter().filter(|step| step.1 == wanted).map(|step| step.0).collect() };
+    async fn apply(
+        &self,
+        plan: Vec<(Ino, Change)>,
+        is_whole: IsWhole<'_>,
+        progress: Progress<'_>,
+    ) -> Result<Vec<Tried>> {
+        let all = |wanted: Change| -> BTreeSet<Ino> {
+            plan.iter()
+                .filter(|step| step.1 == wanted)
+                .map(|step| step.0)
+                .collect()
+        };
         let (dirs, files) = (all(Change::Names), all(Change::Extents));
-        let names = if dirs.is_empty() { Vec::new() } else { self.lost_names(&dirs, progress).await? };
+        let names = if dirs.is_empty() {
+            Vec::new()
+        } else {
+            self.lost_names(&dirs, progress).await?
+        };
         let mut files = self.search_extents(&files, progress).await?;
         let replaced = |(ino, change): &(Ino, Change)| match change {
             Change::Child(name) => Some(name.entry.ino),
             change => matches!(change, Change::Root | Change::Inode).then_some(*ino),
         };
-        let histories = self.search_histories(&plan.iter().filter_map(replaced).collect(), progress).await?;
+        let histories = self
+            .search_histories(&plan.iter().filter_map(replaced).collect(), progress)
+            .await?;
         let (past, mut tried) = (|ino| histories.get(&ino).copied(), Vec::new());
         for (ino, change) in plan {
             let result = match &change {
                 Change::Superblock => self.rewrite_superblock().await,
                 Change::Child(name) => {
-                    self.replace_inode(name.entry.ino, Some((ino, name)), past(name.entry.ino), is_whole).await
+                    self.replace_inode(
+                        name.entry.ino,
+                        Some((ino, name)),
+                        past(name.entry.ino),
+                        is_whole,
+                    )
+                    .await
                 }
                 Change::Root => self.replace_root(past(ino), is_whole).await,
                 Change::Inode => self.replace_inode(ino, None, past(ino), is_whole).await,
@@ -224,13 +309,21 @@ impl FileSystem {
                 Change::Counter(seq) => self.raise_counter(ino, *seq, is_whole).await,
                 Change::Remove(name) => self.remove_entry(ino, name, is_whole).await,
                 Change::Names => self.mend_directory(ino, is_whole).await.map(drop),
-                Change::Extents => self.rebuild_extents(ino, files.remove(&ino), is_whole).await,
+                Change::Extents => {
+                    self.rebuild_extents(ino, files.remove(&ino), is_whole)
+                        .await
+                }
                 Change::History => self.mend_history(ino, is_whole).await,
                 Change::QuotaFile => self.mend_quota_file(ino, is_whole).await,
             };
             // A program may have removed the inode meanwhile.
-            let result = result
-                .map_err(|error| if matches!(error, FsError::NotFound | FsError::NotDirectory) { FsError::Stale } else { error });
+            let result = result.map_err(|error| {
+                if matches!(error, FsError::NotFound | FsError::NotDirectory) {
+                    FsError::Stale
+                } else {
+                    error
+                }
+            });
             tried.push((ino, change, damage(result)?));
         }
         if !dirs.is_empty() {

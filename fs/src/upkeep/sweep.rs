@@ -1,6 +1,8 @@
-//! Walks over the tags of a file system in batches. The check, the collector and repairs find all blocks in use this way.
+//! Walks over the tags of a file system in batches. The check, the collector and repairs find all
+//! blocks in use this way.
 //!
-//! Excludes: regions that the bitmaps of all copies call empty. A read or a scrub mends a bitmap that is wrong.
+//! Excludes: regions that the bitmaps of all copies call empty. A read or a scrub mends a bitmap
+//! that is wrong.
 
 use crate::error::Result;
 use cluster::{BlockNo, MirrorId, VecMap};
@@ -21,14 +23,24 @@ pub(crate) struct Changed {
 
 impl Changed {
     pub(crate) fn after(disk: &dyn Disk, counter: u64) -> Changed {
-        Changed { sizes: Sizes::of(disk), position: BlockNo::default(), counter, passed: 0 }
+        Changed {
+            sizes: Sizes::of(disk),
+            position: BlockNo::default(),
+            counter,
+            passed: 0,
+        }
     }
 
     pub(crate) async fn next(&mut self, disk: &dyn Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
         tokio::task::yield_now().await;
-        let Some(rest) = self.sizes.next(self.position, u32::MAX) else { return Ok(None) };
+        let Some(rest) = self.sizes.next(self.position, u32::MAX) else {
+            return Ok(None);
+        };
         let newer = disk.newer(rest.start, self.counter).await?;
-        self.position = BlockNo::new(rest.start.mirror, newer.next.clamp(rest.start.index + 1, rest.end().index));
+        self.position = BlockNo::new(
+            rest.start.mirror,
+            newer.next.clamp(rest.start.index + 1, rest.end().index),
+        );
         self.passed += u64::from(self.position.index - rest.start.index);
         Ok(Some(newer.blocks))
     }
@@ -54,14 +66,19 @@ impl Sizes {
 
     /// Whether `len` blocks from `start` on are part of the file system.
     pub(crate) fn contain(&self, start: BlockNo, len: u32) -> bool {
-        self.0.get(&start.mirror).is_some_and(|blocks| u64::from(start.index) + u64::from(len) <= u64::from(*blocks))
+        self.0
+            .get(&start.mirror)
+            .is_some_and(|blocks| u64::from(start.index) + u64::from(len) <= u64::from(*blocks))
     }
 
     /// Up to `max` blocks at or after `from`; `None` at the end of the file system.
     pub(crate) fn next(&self, from: BlockNo, max: u32) -> Option<Extent> {
         self.0.range(from.mirror..).find_map(|(mirror, blocks)| {
             let start = from.max(BlockNo::new(*mirror, 0));
-            (start.index < *blocks).then(|| Extent { start, len: max.min(blocks - start.index) })
+            (start.index < *blocks).then(|| Extent {
+                start,
+                len: max.min(blocks - start.index),
+            })
         })
     }
 }
@@ -79,14 +96,22 @@ pub(crate) struct Sweep {
 
 impl Sweep {
     pub(crate) fn new(disk: &dyn Disk) -> Sweep {
-        Sweep { sizes: Sizes::of(disk), position: BlockNo::default(), swept: 0, lost: 0, tags_max: TAGS_MAX }
+        Sweep {
+            sizes: Sizes::of(disk),
+            position: BlockNo::default(),
+            swept: 0,
+            lost: 0,
+            tags_max: TAGS_MAX,
+        }
     }
 
     /// The blocks in use within the next batch, with their tags.
     pub(crate) async fn next(&mut self, disk: &dyn Disk) -> Result<Option<Vec<(BlockNo, Tag)>>> {
         // A sweep over cached blocks never waits, and the node's other tasks share its thread.
         tokio::task::yield_now().await;
-        let Some(mut batch) = self.sizes.next(self.position, self.tags_max) else { return Ok(None) };
+        let Some(mut batch) = self.sizes.next(self.position, self.tags_max) else {
+            return Ok(None);
+        };
         let tags = loop {
             match disk.tags(batch.start, batch.len).await {
                 Err(DiskError::Corrupt(_)) if batch.len > 1 => batch.len /= 2,
@@ -97,11 +122,30 @@ impl Sweep {
                 tags => break tags?,
             }
         };
-        let inodes: Vec<u32> = (0..).zip(&tags).filter(|(_, tag)| tag.kind == Kind::Inode).map(|(n, _)| n).collect();
-        batch.len = inodes.get(TAGS_AMONG_INODES as usize).copied().unwrap_or(batch.len);
-        self.tags_max = if inodes.len() > tags.len() / 4 { TAGS_AMONG_INODES } else { TAGS_MAX };
-        let used: Vec<_> = batch.blocks().zip(tags).filter(|(_, tag)| tag.kind != Kind::Free).collect();
-        self.position = if used.is_empty() { disk.skip_empty(batch.end()).await } else { batch.end() };
+        let inodes: Vec<u32> = (0..)
+            .zip(&tags)
+            .filter(|(_, tag)| tag.kind == Kind::Inode)
+            .map(|(n, _)| n)
+            .collect();
+        batch.len = inodes
+            .get(TAGS_AMONG_INODES as usize)
+            .copied()
+            .unwrap_or(batch.len);
+        self.tags_max = if inodes.len() > tags.len() / 4 {
+            TAGS_AMONG_INODES
+        } else {
+            TAGS_MAX
+        };
+        let used: Vec<_> = batch
+            .blocks()
+            .zip(tags)
+            .filter(|(_, tag)| tag.kind != Kind::Free)
+            .collect();
+        self.position = if used.is_empty() {
+            disk.skip_empty(batch.end()).await
+        } else {
+            batch.end()
+        };
         self.swept += u64::from(self.position.index - batch.start.index);
         Ok(Some(used))
     }
@@ -110,7 +154,10 @@ impl Sweep {
 /// Sorts the blocks of a batch by their owners, without the inodes themselves.
 pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> VecMap<u64, Vec<(BlockNo, Tag)>> {
     let mut owned: VecMap<_, Vec<_>> = VecMap::new();
-    for (block, tag) in batch.iter().filter(|(_, tag)| !matches!(tag.kind, Kind::Inode | Kind::Removed | Kind::Super)) {
+    for (block, tag) in batch
+        .iter()
+        .filter(|(_, tag)| !matches!(tag.kind, Kind::Inode | Kind::Removed | Kind::Super))
+    {
         owned.entry(tag.owner).or_default().push((*block, *tag));
     }
     owned
@@ -118,10 +165,18 @@ pub(crate) fn by_owner(batch: &[(BlockNo, Tag)]) -> VecMap<u64, Vec<(BlockNo, Ta
 
 /// The blocks of a batch that hold inodes.
 pub(crate) fn inodes_in(batch: &[(BlockNo, Tag)]) -> Vec<BlockNo> {
-    batch.iter().filter(|(_, tag)| tag.kind == Kind::Inode).map(|(block, _)| *block).collect()
+    batch
+        .iter()
+        .filter(|(_, tag)| tag.kind == Kind::Inode)
+        .map(|(block, _)| *block)
+        .collect()
 }
 
 /// The same with the removed inodes that snapshots need.
 pub(crate) fn owners_in(batch: &[(BlockNo, Tag)]) -> Vec<BlockNo> {
-    batch.iter().filter(|(_, tag)| matches!(tag.kind, Kind::Inode | Kind::Removed)).map(|(block, _)| *block).collect()
+    batch
+        .iter()
+        .filter(|(_, tag)| matches!(tag.kind, Kind::Inode | Kind::Removed))
+        .map(|(block, _)| *block)
+        .collect()
 }

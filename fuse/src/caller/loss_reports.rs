@@ -1,8 +1,9 @@
 //! Reports lost write-behind data to programs that call `syncfs`.
 //!
-//! Linux reports an error once to each descriptor that was open when it happened. A request does not name its descriptor, but its
-//! thread leads to the process. So each process that ran at the time of the loss gets one report. The first process that calls
-//! `syncfs` always gets one, even if it started later: a script may call `sync -f` for its own writes. `sync(2)` cannot report
+//! Linux reports an error once to each descriptor that was open when it happened. A request does
+//! not name its descriptor, but its thread leads to the process. So each process that ran at the
+//! time of the loss gets one report. The first process that calls `syncfs` always gets one, even if
+//! it started later: a script may call `sync -f` for its own writes. `sync(2)` cannot report
 //! errors, and does not count as a report.
 //!
 //! Invariants:
@@ -18,7 +19,8 @@ use std::collections::BTreeSet;
 /// The list of processes may always grow to this length before exited ones are removed.
 const FEW: usize = 64;
 
-/// A process. The default stands for all processes that cannot be seen from here (in another process namespace).
+/// A process. The default stands for all processes that cannot be seen from here (in another
+/// process namespace).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Process {
     id: u32,
@@ -30,7 +32,10 @@ impl Process {
     /// The process that a thread belongs to.
     fn of(thread: u32) -> Option<Process> {
         let Thread(id) = Thread(thread).process()?;
-        Some(Process { id, started: linux::procfs::Stat::of(id)?.started })
+        Some(Process {
+            id,
+            started: linux::procfs::Stat::of(id)?.started,
+        })
     }
 
     fn is_there(&self) -> bool {
@@ -50,16 +55,22 @@ struct Loss {
 
 impl Loss {
     fn new(at: u64) -> Self {
-        Loss { at, reported: BTreeSet::new(), many: FEW }
+        Loss {
+            at,
+            reported: BTreeSet::new(),
+            many: FEW,
+        }
     }
 
     /// Whether a process still needs a report. The caller must send it now.
     fn owes(&mut self, process: Process, is_there: impl Fn(&Process) -> bool) -> bool {
-        if !self.reported.is_empty() && process.started > self.at || !self.reported.insert(process) {
+        if !self.reported.is_empty() && process.started > self.at || !self.reported.insert(process)
+        {
             return false;
         }
         if self.reported.len() > self.many {
-            self.reported.retain(|reported| *reported == process || is_there(reported));
+            self.reported
+                .retain(|reported| *reported == process || is_there(reported));
             self.many = FEW.max(2 * self.reported.len());
         }
         true
@@ -75,20 +86,25 @@ impl Reports {
         *self.0.lock() = Some(Loss::new(Ticks::now().0));
     }
 
-    /// Whether a thread that waits for everything to be durable must get an error. It counts as reported to its process from now
-    /// on.
+    /// Whether a thread that waits for everything to be durable must get an error. It counts as
+    /// reported to its process from now on.
     pub(crate) async fn owes(&self, thread: u32) -> bool {
         if self.0.lock().is_none() || !Thread(thread).can_get_report().await {
             return false;
         }
         let process = Process::of(thread).unwrap_or_default();
-        self.0.lock().as_mut().is_some_and(|loss| loss.owes(process, Process::is_there))
+        self.0
+            .lock()
+            .as_mut()
+            .is_some_and(|loss| loss.owes(process, Process::is_there))
     }
 
     /// Like `owes`, for a thread in any call. The answer stays true for its process.
     pub(crate) fn concerns(&self, thread: u32) -> bool {
         let process = Process::of(thread).unwrap_or_default();
-        self.0.lock().as_mut().is_some_and(|loss| loss.owes(process, Process::is_there) || loss.reported.contains(&process))
+        self.0.lock().as_mut().is_some_and(|loss| {
+            loss.owes(process, Process::is_there) || loss.reported.contains(&process)
+        })
     }
 }
 
@@ -98,14 +114,25 @@ mod tests {
 
     #[test]
     fn each_running_process_gets_one_report() {
-        let [early, late, other] = [(7, 100), (8, 201), (9, 200)].map(|(id, started)| Process { id, started });
+        let [early, late, other] =
+            [(7, 100), (8, 201), (9, 200)].map(|(id, started)| Process { id, started });
         let mut loss = Loss::new(200);
         let mut owes = |process| loss.owes(process, |_| true);
-        assert_eq!([early, early, late, other, other].map(&mut owes), [true, false, false, true, false]);
-        assert!(owes(Process::default()) && !owes(Process::default()), "a hidden process may have been running");
+        assert_eq!(
+            [early, early, late, other, other].map(&mut owes),
+            [true, false, false, true, false]
+        );
+        assert!(
+            owes(Process::default()) && !owes(Process::default()),
+            "a hidden process may have been running"
+        );
         let mut loss = Loss::new(200);
         let mut owes = |process| loss.owes(process, |_| true);
-        assert_eq!([late, late, early].map(&mut owes), [true, false, true], "the first to ask always gets a report");
+        assert_eq!(
+            [late, late, early].map(&mut owes),
+            [true, false, true],
+            "the first to ask always gets a report"
+        );
     }
 
     #[test]

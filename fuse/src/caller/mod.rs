@@ -1,6 +1,7 @@
 //! Inspects the programs that make requests.
 //!
-//! The kernel says little about the purpose of a request, or about its caller. [`Thread`] reads the missing facts from `/proc`.
+//! The kernel says little about the purpose of a request, or about its caller. [`Thread`] reads the
+//! missing facts from `/proc`.
 
 pub(super) mod loss_reports;
 pub(super) mod permissions;
@@ -15,6 +16,7 @@ pub(super) use programs::{Actor, Actors, Census, LOOK_MAX, OldestProcess, Progra
 pub use programs::{DRIVER_NAME, IsService};
 pub(super) use rights::Rights;
 
-/// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads in other process namespaces.
+/// A thread that waits for a reply, by its id; 0 stands for none. The daemon cannot inspect threads
+/// in other process namespaces.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Thread(pub(super) u32);

@@ -1,8 +1,9 @@
 //! Checks again, just before a change, whether the caller may make it.
 //!
-//! The kernel checks permissions before it sends a request, but against the owner and mode that it has cached. Another node may
-//! have changed the file's owner since, and the kernel does not ask again for a descriptor that is already open. So this module
-//! checks owner-only operations again, against the inode itself. That is necessary only if the kernel may have had another owner.
+//! The kernel checks permissions before it sends a request, but against the owner and mode that it
+//! has cached. Another node may have changed the file's owner since, and the kernel does not ask
+//! again for a descriptor that is already open. So this module checks owner-only operations again,
+//! against the inode itself. That is necessary only if the kernel may have had another owner.
 //!
 //! Excludes: reading, writing and looking up, for which a descriptor or a path is enough.
 
@@ -15,7 +16,8 @@ fn is_owner(caller: &Rights, found: &Attributes) -> bool {
     caller.is_user(found.uid) || caller.has_for(Fowner, found)
 }
 
-/// Whether the caller may set the set-group-id bit of a file of this group, or keep it when changing the file.
+/// Whether the caller may set the set-group-id bit of a file of this group, or keep it when
+/// changing the file.
 pub(crate) fn acts_as_group(caller: &Rights, gid: u32) -> bool {
     caller.is_in_group(gid) || caller.has(Fsetid)
 }
@@ -23,8 +25,14 @@ pub(crate) fn acts_as_group(caller: &Rights, gid: u32) -> bool {
 /// The names of the extended attributes that the caller can see.
 pub(crate) async fn list_xattr(caller: &Rights, fs: &FileSystem, ino: Ino) -> Result<Vec<u8>> {
     let names = fs.list_xattr(ino, true).await?;
-    let has_trusted = names.split(|byte| *byte == 0).any(|name| name.starts_with(b"trusted."));
-    if has_trusted && !caller.has(SysAdmin) { fs.list_xattr(ino, false).await } else { Ok(names) }
+    let has_trusted = names
+        .split(|byte| *byte == 0)
+        .any(|name| name.starts_with(b"trusted."));
+    if has_trusted && !caller.has(SysAdmin) {
+        fs.list_xattr(ino, false).await
+    } else {
+        Ok(names)
+    }
 }
 
 /// Checks a change of the flags of `chattr`.
@@ -32,7 +40,11 @@ pub(crate) async fn list_xattr(caller: &Rights, fs: &FileSystem, ino: Ino) -> Re
 /// # Errors
 /// `NotPermitted`.
 pub(crate) fn change_flags(caller: &Rights) -> Result<()> {
-    if caller.has(LinuxImmutable) { Ok(()) } else { Err(FsError::NotPermitted) }
+    if caller.has(LinuxImmutable) {
+        Ok(())
+    } else {
+        Err(FsError::NotPermitted)
+    }
 }
 
 /// Whether a file keeps its set-id bits when the caller changes its data.
@@ -40,25 +52,36 @@ pub(crate) fn keeps_set_ids(caller: &Rights) -> bool {
     caller.has(Fsetid)
 }
 
-/// Checks a change that sets nothing. It clears the file's set-id bits, as a `chown` that keeps the owner. The kernel passes it on
-/// without any check.
+/// Checks a change that sets nothing. It clears the file's set-id bits, as a `chown` that keeps the
+/// owner. The kernel passes it on without any check.
 ///
 /// # Errors
 /// `NotPermitted`.
 pub(crate) fn empty_change(caller: &Rights, found: &Attributes) -> Result<()> {
     let clears = found.kind != FileKind::Directory && found.mode & (S_ISUID | S_ISGID) != 0;
-    if clears && !is_owner(caller, found) { Err(FsError::NotPermitted) } else { Ok(()) }
+    if clears && !is_owner(caller, found) {
+        Err(FsError::NotPermitted)
+    } else {
+        Ok(())
+    }
 }
 
-/// Checks a change of attributes. Returns it without the set-group-id bit if the caller may not set that. `exact_times`: the
-/// change sets a time other than now.
+/// Checks a change of attributes. Returns it without the set-group-id bit if the caller may not set
+/// that. `exact_times`: the change sets a time other than now.
 ///
 /// # Errors
 /// `NotPermitted`.
-pub(crate) fn change(caller: &Rights, exact_times: bool, found: &Attributes, mut set: SetAttributes) -> Result<SetAttributes> {
+pub(crate) fn change(
+    caller: &Rights,
+    exact_times: bool,
+    found: &Attributes,
+    mut set: SetAttributes,
+) -> Result<SetAttributes> {
     let owns = caller.is_user(found.uid);
     let gives_away = set.uid.is_some_and(|uid| !owns || uid != found.uid);
-    let regroups = set.gid.is_some_and(|gid| !owns || gid != found.gid && !caller.is_in_group(gid));
+    let regroups = set
+        .gid
+        .is_some_and(|gid| !owns || gid != found.gid && !caller.is_in_group(gid));
     if (gives_away || regroups) && !caller.has_for(Chown, found) {
         return Err(FsError::NotPermitted);
     }
@@ -67,12 +90,15 @@ pub(crate) fn change(caller: &Rights, exact_times: bool, found: &Attributes, mut
     }
     if let Some(mode) = set.mode {
         let lost = found.mode & 0o7777 & !(mode & 0o7777);
-        let only_loses_set_ids = found.mode & 0o7777 & !lost == mode & 0o7777 && lost & !(S_ISUID | S_ISGID) == 0;
-        // The kernel itself clears set-id bits when somebody writes to the file, and the writer need not be the owner.
+        let only_loses_set_ids =
+            found.mode & 0o7777 & !lost == mode & 0o7777 && lost & !(S_ISUID | S_ISGID) == 0;
+        // The kernel itself clears set-id bits when somebody writes to the file, and the writer
+        // need not be the owner.
         if !only_loses_set_ids && !is_owner(caller, found) {
             return Err(FsError::NotPermitted);
         }
-        let may_set = || caller.is_in_group(set.gid.unwrap_or(found.gid)) || caller.has_for(Fsetid, found);
+        let may_set =
+            || caller.is_in_group(set.gid.unwrap_or(found.gid)) || caller.has_for(Fsetid, found);
         if mode & S_ISGID != 0 && found.mode & S_ISGID == 0 && !may_set() {
             set.mode = Some(mode & !S_ISGID);
         }
@@ -80,8 +106,8 @@ pub(crate) fn change(caller: &Rights, exact_times: bool, found: &Attributes, mut
     Ok(set)
 }
 
-/// Checks a change of access control lists. Returns whether it clears the set-group-id bit. `is_checked`: the kernel has
-/// checked it against this owner.
+/// Checks a change of access control lists. Returns whether it clears the set-group-id bit.
+/// `is_checked`: the kernel has checked it against this owner.
 ///
 /// # Errors
 /// `NotPermitted`.
@@ -89,7 +115,9 @@ pub(crate) fn change_list(caller: &Rights, is_checked: bool, found: &Attributes)
     if !is_checked && !is_owner(caller, found) {
         return Err(FsError::NotPermitted);
     }
-    Ok(found.mode & S_ISGID != 0 && !caller.is_in_group(found.gid) && !caller.has_for(Fsetid, found))
+    Ok(found.mode & S_ISGID != 0
+        && !caller.is_in_group(found.gid)
+        && !caller.has_for(Fsetid, found))
 }
 
 #[cfg(test)]
@@ -99,11 +127,18 @@ mod tests {
 
     /// A caller without a thread: it has no capabilities, and no group but `gid`.
     fn caller(uid: u32, gid: u32) -> &'static Rights {
-        Box::leak(Box::new(Rights::new(crate::caller::Thread(0), Some((uid, gid)), None)))
+        Box::leak(Box::new(Rights::new(
+            crate::caller::Thread(0),
+            Some((uid, gid)),
+            None,
+        )))
     }
 
     fn found(mode: u32) -> Attributes {
-        let time = fs::Time { seconds: 1, nanos: 0 };
+        let time = fs::Time {
+            seconds: 1,
+            nanos: 0,
+        };
         fs::store::inode::Inode::new(Ino(7), 1, libc_file() | mode, 10, 20, time).attributes()
     }
 
@@ -115,16 +150,30 @@ mod tests {
     fn only_owners_change_attributes() {
         let file = found(0o644);
         assert_eq!(file.kind, FileKind::File);
-        let mode = |mode| SetAttributes { mode: Some(mode), ..SetAttributes::default() };
+        let mode = |mode| SetAttributes {
+            mode: Some(mode),
+            ..SetAttributes::default()
+        };
         let ask = |who: &Rights, set| change(who, false, &file, set);
         let (owner, other, root) = (caller(10, 20), caller(11, 20), caller(0, 0));
         for (who, right) in [(owner, true), (other, false), (root, true)] {
             assert_eq!(ask(who, mode(0o4755)).is_ok(), right);
-            assert_eq!(change(who, true, &file, SetAttributes::default()).is_ok(), right, "times");
-            assert!(ask(who, SetAttributes::default()).is_ok(), "any writer may set the current time");
+            assert_eq!(
+                change(who, true, &file, SetAttributes::default()).is_ok(),
+                right,
+                "times"
+            );
+            assert!(
+                ask(who, SetAttributes::default()).is_ok(),
+                "any writer may set the current time"
+            );
             assert_eq!(change_list(who, false, &file).is_ok(), right);
         }
-        let owned = |uid, gid| SetAttributes { uid, gid, ..SetAttributes::default() };
+        let owned = |uid, gid| SetAttributes {
+            uid,
+            gid,
+            ..SetAttributes::default()
+        };
         for (who, set, right) in [
             (owner, owned(Some(10), None), true),
             (owner, owned(Some(11), None), false),
@@ -142,7 +191,10 @@ mod tests {
     #[test]
     fn any_writer_can_clear_set_id_bits() {
         let program = found(0o6775);
-        let mode = |mode| SetAttributes { mode: Some(mode), ..SetAttributes::default() };
+        let mode = |mode| SetAttributes {
+            mode: Some(mode),
+            ..SetAttributes::default()
+        };
         let writer = caller(11, 20);
         assert!(change(writer, false, &program, mode(0o775)).is_ok());
         assert!(change(writer, false, &program, mode(0o2775)).is_ok());
@@ -152,12 +204,18 @@ mod tests {
 
     #[test]
     fn only_group_members_keep_set_group_id() {
-        let set = SetAttributes { mode: Some(0o2755), ..SetAttributes::default() };
+        let set = SetAttributes {
+            mode: Some(0o2755),
+            ..SetAttributes::default()
+        };
         let given = |who: &Rights| change(who, false, &found(0o755), set).unwrap().mode;
         assert_eq!(given(caller(10, 20)), Some(0o2755));
         assert_eq!(given(caller(10, 21)), Some(0o755));
         assert_eq!(given(caller(0, 0)), Some(0o2755));
         assert_eq!(change_list(caller(10, 21), false, &found(0o2755)), Ok(true));
-        assert_eq!(change_list(caller(10, 20), false, &found(0o2755)), Ok(false));
+        assert_eq!(
+            change_list(caller(10, 20), false, &found(0o2755)),
+            Ok(false)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Polls `/proc` for the signals of a thread that waits for a reply, where the kernel's INTERRUPT does not tell.
+//! Polls `/proc` for the signals of a thread that waits for a reply, where the kernel's INTERRUPT
+//! does not tell.
 //!
 //! | case | reason |
 //! |---|---|
@@ -7,7 +8,8 @@
 //! | reads and writes | The kernel may send them in the background, and interrupts no such request. |
 //! | a mount without a daemon | Its descriptor keeper serves mounts of all ages. |
 //!
-//! Excludes: threads that cannot be seen from here (another process namespace). They wait for the reply.
+//! Excludes: threads that cannot be seen from here (another process namespace). They wait for the
+//! reply.
 
 use super::Thread;
 use linux::procfs::Status;
@@ -19,10 +21,14 @@ const LOCK_POLL: Duration = Duration::from_millis(50);
 /// Polling interval, and initial delay, for a thread in any other wait. Few waits last that long.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Whether a thread must handle a signal. Another thread may take a signal of the whole process. The kernel's code for a restart
-/// would then reach this one as error 512.
+/// Whether a thread must handle a signal. Another thread may take a signal of the whole process.
+/// The kernel's code for a restart would then reach this one as error 512.
 fn has_signal(status: &Status) -> bool {
-    let shared = if status.number("Threads", 0) == Some(1) { status.mask("ShdPnd") } else { 0 };
+    let shared = if status.number("Threads", 0) == Some(1) {
+        status.mask("ShdPnd")
+    } else {
+        0
+    };
     (status.mask("SigPnd") | shared) & !status.mask("SigBlk") & !status.mask("SigIgn") != 0
 }
 
@@ -38,7 +44,8 @@ impl Thread {
             match Status::of(self.0) {
                 Some(status) if is_over(&status) => return,
                 Some(_) => {}
-                // The kernel itself made the request (read-ahead, write-back), or a thread that cannot be seen from here.
+                // The kernel itself made the request (read-ahead, write-back), or a thread that
+                // cannot be seen from here.
                 None => pending::<()>().await,
             }
         }
@@ -72,14 +79,26 @@ mod tests {
     #[test]
     fn only_deliverable_signals_count() {
         let parse = |threads: u32, own: u64, shared: u64, blocked: u64, ignored: u64| {
-            let masks = [("SigPnd", own), ("ShdPnd", shared), ("SigBlk", blocked), ("SigIgn", ignored)];
-            let text = masks.map(|(name, mask)| format!("{name}:\t{mask:016x}\n")).concat() + &format!("Threads:\t{threads}\n");
+            let masks = [
+                ("SigPnd", own),
+                ("ShdPnd", shared),
+                ("SigBlk", blocked),
+                ("SigIgn", ignored),
+            ];
+            let text = masks
+                .map(|(name, mask)| format!("{name}:\t{mask:016x}\n"))
+                .concat()
+                + &format!("Threads:\t{threads}\n");
             let status = Status(text.into_bytes());
             (has_signal(&status), is_killed(&status))
         };
         assert_eq!(parse(1, 0, 0, 0, 0), (false, false));
         assert_eq!(parse(1, 0, 1 << 14, 0, 0), (true, false));
-        assert_eq!(parse(2, 0, 1 << 14, 0, 0), (false, false), "another thread may take it");
+        assert_eq!(
+            parse(2, 0, 1 << 14, 0, 0),
+            (false, false),
+            "another thread may take it"
+        );
         assert_eq!(parse(2, 1 << 8, 0, 0, 0), (true, true));
         assert_eq!(parse(1, 1 << 14, 0, 1 << 14, 0), (false, false));
         assert_eq!(parse(1, 0, 1 << 14, 0, 1 << 14), (false, false));

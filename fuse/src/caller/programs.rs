@@ -1,5 +1,5 @@
-//! Groups processes into programs. The processes of a program share memory, pipes and descriptors, so each may know what another
-//! one has read or written.
+//! Groups processes into programs. The processes of a program share memory, pipes and descriptors,
+//! so each may know what another one has read or written.
 //!
 //! | a process | belongs to |
 //! |---|---|
@@ -16,10 +16,12 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a request waits for a look into `/proc`. The process there may in turn wait for the request.
+/// How long a request waits for a look into `/proc`. The process there may in turn wait for the
+/// request.
 pub(crate) const LOOK_MAX: Duration = Duration::from_secs(1);
-/// The name that the driver of the volumes gives its threads, also in a command. It checks each step with `fsync`, and its caller
-/// repeats one that has failed. So its losses block no session, and alarm no administrator. No program's file can have this name.
+/// The name that the driver of the volumes gives its threads, also in a command. It checks each
+/// step with `fsync`, and its caller repeats one that has failed. So its losses block no session,
+/// and alarm no administrator. No program's file can have this name.
 pub const DRIVER_NAME: &str = "pulsar/volumes";
 /// Maximum number of threads whose next calls need no look into `/proc`.
 const THREADS_MAX: usize = 4096;
@@ -35,9 +37,14 @@ impl Program {
 
     /// `None` for a login or a terminal. Their users start one program after the other there.
     pub(crate) fn of_group(path: &str) -> Option<Program> {
-        let is_login = path.starts_with("/user.slice/") && path.rsplit_once('.').is_some_and(|(_, kind)| kind == "scope");
+        let is_login = path.starts_with("/user.slice/")
+            && path
+                .rsplit_once('.')
+                .is_some_and(|(_, kind)| kind == "scope");
         // FNV-1a, because all versions must get the same hash.
-        let hash = path.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+        let hash = path.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+        });
         (!is_login).then_some(Program(hash | Program::GROUP))
     }
 
@@ -48,7 +55,10 @@ impl Program {
     /// The program of the same kind as this one that a process belongs to.
     fn counterpart(self, process: Thread) -> Option<Program> {
         match self.is_group() {
-            true => process.program_group().as_deref().and_then(Program::of_group),
+            true => process
+                .program_group()
+                .as_deref()
+                .and_then(Program::of_group),
             false => process.session().map(Program::from),
         }
     }
@@ -74,14 +84,18 @@ pub(crate) struct Actor {
     pub(crate) is_driver: bool,
 }
 
-/// Returns whether a control group belongs to a service of this node. For `None`, it returns whether the node runs any: the caller
-/// cannot be seen, and the kernel's NFS server is such a caller.
+/// Returns whether a control group belongs to a service of this node. For `None`, it returns
+/// whether the node runs any: the caller cannot be seen, and the kernel's NFS server is such a
+/// caller.
 pub type IsService = Arc<dyn Fn(Option<&str>) -> bool + Send + Sync>;
 
 impl Actor {
     /// Its program and its session. Older daemons knew only the session.
     pub(crate) fn programs(&self) -> impl Iterator<Item = Program> + use<> {
-        self.session.map(|session| [self.program, session.into()]).into_iter().flatten()
+        self.session
+            .map(|session| [self.program, session.into()])
+            .into_iter()
+            .flatten()
     }
 }
 
@@ -99,18 +113,29 @@ impl std::fmt::Debug for Actors {
 
 impl Actors {
     pub(crate) fn new(is_service: IsService) -> Actors {
-        Actors { known: Mutex::default(), is_service }
+        Actors {
+            known: Mutex::default(),
+            is_service,
+        }
     }
 
     pub(crate) async fn of(&self, thread: Thread) -> Arc<Actor> {
         let session = thread.session();
-        if let Some(actor) = self.known.lock().get(&thread.0).filter(|actor| actor.session == session) {
+        if let Some(actor) = self
+            .known
+            .lock()
+            .get(&thread.0)
+            .filter(|actor| actor.session == session)
+        {
             return actor.clone();
         }
         let actor = Arc::new(match session {
             // The box keeps the futures of all requests small.
             Some(session) => Box::pin(inspect(thread, session, &self.is_service)).await,
-            None => Actor { is_of_service: (self.is_service)(None), ..Actor::default() },
+            None => Actor {
+                is_of_service: (self.is_service)(None),
+                ..Actor::default()
+            },
         });
         let mut actors = self.known.lock();
         if actors.len() >= THREADS_MAX {
@@ -120,7 +145,8 @@ impl Actors {
         actor
     }
 
-    /// Call this regularly, because the kernel reuses ids, and processes can change their control group.
+    /// Call this regularly, because the kernel reuses ids, and processes can change their control
+    /// group.
     pub(crate) fn forget(&self) {
         self.known.lock().clear();
     }
@@ -129,19 +155,36 @@ impl Actors {
 async fn inspect(thread: Thread, session: SessionId, is_service: &IsService) -> Actor {
     let (status, control_group) = (Status::of(thread.0), thread.control_group());
     let number = |name| status.as_ref().and_then(|status| status.number(name, 0));
-    let (process, parent) = (number("Tgid").unwrap_or(thread.0), Thread(number("PPid").unwrap_or(0)));
-    let mut program = thread.program_group().as_deref().and_then(Program::of_group);
-    if program.is_none() && process == session.0 && procfs::name(process) == procfs::name(parent.0) {
-        let is_fork = tokio::task::spawn_blocking(move || Stat::of(process).is_some_and(|stat| stat.has_only_forked));
+    let (process, parent) = (
+        number("Tgid").unwrap_or(thread.0),
+        Thread(number("PPid").unwrap_or(0)),
+    );
+    let mut program = thread
+        .program_group()
+        .as_deref()
+        .and_then(Program::of_group);
+    if program.is_none() && process == session.0 && procfs::name(process) == procfs::name(parent.0)
+    {
+        let is_fork = tokio::task::spawn_blocking(move || {
+            Stat::of(process).is_some_and(|stat| stat.has_only_forked)
+        });
         if !matches!(tokio::time::timeout(LOOK_MAX, is_fork).await, Ok(Ok(false))) {
             program = parent.session().map(Program::from);
         }
     }
     // A thread that has ended meanwhile has no status.
-    let is_of_service = (control_group.is_some() || status.is_none()) && is_service(control_group.as_deref());
+    let is_of_service =
+        (control_group.is_some() || status.is_none()) && is_service(control_group.as_deref());
     let is_driver = status.is_some_and(|status| status.field("Name").eq([DRIVER_NAME]));
     let control_group = thread.reported_group();
-    Actor { process, session: Some(session), program: program.unwrap_or(session.into()), control_group, is_of_service, is_driver }
+    Actor {
+        process,
+        session: Some(session),
+        program: program.unwrap_or(session.into()),
+        control_group,
+        is_of_service,
+        is_driver,
+    }
 }
 
 /// The processes of the programs. It reads `/proc` at the first question.
@@ -155,12 +198,19 @@ pub(crate) struct Census {
 
 impl Census {
     pub(crate) fn members(&mut self, program: Program) -> &[Thread] {
-        let known = if program.is_group() { &mut self.groups } else { &mut self.sessions };
+        let known = if program.is_group() {
+            &mut self.groups
+        } else {
+            &mut self.sessions
+        };
         let all = known.get_or_insert_with(|| {
             let (mut all, processes) = (HashMap::<_, Vec<_>>::default(), procfs::processes());
             self.has_failed |= processes.is_none();
             for process in processes.into_iter().flatten().map(Thread) {
-                program.counterpart(process).into_iter().for_each(|found| all.entry(found).or_default().push(process));
+                program
+                    .counterpart(process)
+                    .into_iter()
+                    .for_each(|found| all.entry(found).or_default().push(process));
             }
             all
         });
@@ -171,9 +221,18 @@ impl Census {
     pub(crate) fn oldest_process(&mut self, program: Program) -> Option<OldestProcess> {
         let oldest_process = |process: &Thread| {
             let started = process.started()?;
-            // No session gets the id of one that has processes. So only a leader can show that a session is new.
-            let since = if program.is_group() || program.0 == u64::from(process.0) { started } else { Ticks(0) };
-            Some(OldestProcess { process: *process, started, since })
+            // No session gets the id of one that has processes. So only a leader can show that a
+            // session is new.
+            let since = if program.is_group() || program.0 == u64::from(process.0) {
+                started
+            } else {
+                Ticks(0)
+            };
+            Some(OldestProcess {
+                process: *process,
+                started,
+                since,
+            })
         };
         let members = self.members(program).iter().filter_map(oldest_process);
         if program.is_group() {
@@ -184,7 +243,8 @@ impl Census {
     }
 }
 
-/// The process that shows since when a program runs. A service that has restarted has its old control group, but no old process.
+/// The process that shows since when a program runs. A service that has restarted has its old
+/// control group, but no old process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OldestProcess {
     process: Thread,
@@ -195,7 +255,8 @@ pub(crate) struct OldestProcess {
 impl OldestProcess {
     /// Much cheaper than a new census. This can wait for the mount.
     pub(crate) fn is_still_in(&self, program: Program) -> bool {
-        self.process.started() == Some(self.started) && program.counterpart(self.process) == Some(program)
+        self.process.started() == Some(self.started)
+            && program.counterpart(self.process) == Some(program)
     }
 }
 
@@ -205,12 +266,26 @@ mod tests {
 
     #[test]
     fn a_login_is_no_program() {
-        let logins = ["/user.slice/user-7.slice/session-3.scope", "/user.slice/user-7.slice/user@7.service/app.slice/vte.scope"];
+        let logins = [
+            "/user.slice/user-7.slice/session-3.scope",
+            "/user.slice/user-7.slice/user@7.service/app.slice/vte.scope",
+        ];
         assert_eq!(logins.map(Program::of_group), [None, None]);
-        let others =
-            ["/system.slice/a.service", "/system.slice/docker-1.scope", "/user.slice/user@7.service/a.service", "/box/1"];
-        let programs = std::collections::BTreeSet::from_iter(others.into_iter().filter_map(Program::of_group));
-        assert!(programs.len() == others.len() && programs.iter().all(|program| program.is_group()));
-        assert_eq!(Program::of_group("a"), Some(Program(0xaf63_dc4c_8601_ec8c)), "the next daemon reads this number");
+        let others = [
+            "/system.slice/a.service",
+            "/system.slice/docker-1.scope",
+            "/user.slice/user@7.service/a.service",
+            "/box/1",
+        ];
+        let programs =
+            std::collections::BTreeSet::from_iter(others.into_iter().filter_map(Program::of_group));
+        assert!(
+            programs.len() == others.len() && programs.iter().all(|program| program.is_group())
+        );
+        assert_eq!(
+            Program::of_group("a"),
+            Some(Program(0xaf63_dc4c_8601_ec8c)),
+            "the next daemon reads this number"
+        );
     }
 }

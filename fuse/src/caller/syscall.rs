@@ -2,19 +2,20 @@
 //!
 //! Some requests do not say enough:
 //! - A wait for a record lock is for a process, or for an open file.
-//! - A file's size is set by a program, or by the kernel after an asynchronous write has failed. The kernel then sets the size
-//!   that it has cached, which is wrong if other nodes have written.
+//! - A file's size is set by a program, or by the kernel after an asynchronous write has failed.
+//!   The kernel then sets the size that it has cached, which is wrong if other nodes have written.
 //! - Several different calls can cause a look-up, a request for attributes or a full flush.
 //!
-//! Once a request has been taken from the kernel, its thread stays in the system call until the reply, whatever signals it gets.
-//! `/proc/TID/syscall` shows which call that is. (If the request is asynchronous, its thread may look as if it ran forever. That
-//! counts as no call.)
+//! Once a request has been taken from the kernel, its thread stays in the system call until the
+//! reply, whatever signals it gets. `/proc/TID/syscall` shows which call that is. (If the request
+//! is asynchronous, its thread may look as if it ran forever. That counts as no call.)
 //!
-//! A read of `/proc/TID/cmdline` waits for the lock of the caller's memory. Another thread of the caller can hold that while it
-//! waits for the mount. So the daemon reads that file only if the caller has one thread.
+//! A read of `/proc/TID/cmdline` waits for the lock of the caller's memory. Another thread of the
+//! caller can hold that while it waits for the mount. So the daemon reads that file only if the
+//! caller has one thread.
 //!
-//! Excludes: threads that cannot be seen from here (in another process namespace, or if the daemon may not look at other
-//! processes).
+//! Excludes: threads that cannot be seen from here (in another process namespace, or if the daemon
+//! may not look at other processes).
 
 use super::Thread;
 use linux::procfs::{self, Status};
@@ -28,27 +29,34 @@ enum Place {
     Running,
     /// A kernel thread.
     Kernel,
-    /// In the call with this number. `is_low`: its stack and its code lie below 4 GiB, as those of each 32-bit process do.
-    Call { number: i64, second_argument: u64, is_low: bool },
+    /// In the call with this number. `is_low`: its stack and its code lie below 4 GiB, as those of
+    /// each 32-bit process do.
+    Call {
+        number: i64,
+        second_argument: u64,
+        is_low: bool,
+    },
     /// The thread is not in a system call.
     Nowhere,
 }
 
-/// Numbers of calls on 32-bit x86 and ARM, for such processes under a 64-bit kernel. They mean other calls in a 64-bit process: on
-/// arm64, the 4 of `write` is `io_getevents`.
+/// Numbers of calls on 32-bit x86 and ARM, for such processes under a 64-bit kernel. They mean
+/// other calls in a 64-bit process: on arm64, the 4 of `write` is `io_getevents`.
 const FCNTL_32: [i64; 2] = [55, 221];
-/// How many times the daemon checks whether a thread sleeps, once a millisecond. `SURELY`: it can only be waiting for this reply.
-/// `PERHAPS`: the request may be asynchronous, and the thread may continue without a reply. `SHORTLY`: the reply should not be
-/// delayed for long.
+/// How many times the daemon checks whether a thread sleeps, once a millisecond. `SURELY`: it can
+/// only be waiting for this reply. `PERHAPS`: the request may be asynchronous, and the thread may
+/// continue without a reply. `SHORTLY`: the reply should not be delayed for long.
 const SURELY: u32 = 10_000;
 const PERHAPS: u32 = 200;
 const SHORTLY: u32 = 20;
 /// The bit that marks calls of processes with 32-bit pointers on x86-64.
 const X32: i64 = 0x4000_0000;
 
-/// The numbers of `write`, `writev`, `pwrite64`, `sendfile`, `sendfile64`, `splice`, `pwritev`, `pwritev2` and `copy_file_range`
-/// for 32-bit processes.
-const WRITE_32: [i64; 13] = [4, 146, 181, 187, 239, 313, 334, 340, 362, 377, 379, 391, 393];
+/// The numbers of `write`, `writev`, `pwrite64`, `sendfile`, `sendfile64`, `splice`, `pwritev`,
+/// `pwritev2` and `copy_file_range` for 32-bit processes.
+const WRITE_32: [i64; 13] = [
+    4, 146, 181, 187, 239, 313, 334, 340, 362, 377, 379, 391, 393,
+];
 /// The numbers of `rename`, `renameat` and `renameat2` for 32-bit processes.
 const RENAME_32: [i64; 5] = [38, 302, 329, 353, 382];
 /// Calls that only x86-64 has.
@@ -64,8 +72,9 @@ const OLD_CHOWN: [i64; 2] = [libc::SYS_chown, libc::SYS_lchown];
 const OLD_CHOWN: [i64; 0] = [];
 #[cfg(not(target_arch = "x86_64"))]
 const STAT: [i64; 0] = [];
-/// How the names of the kernel's functions begin that check permissions after a call has followed its paths. Some compilers put
-/// `lookup_open` into `path_openat`. The walk along a path is never part of these: it has `link_path_walk`.
+/// How the names of the kernel's functions begin that check permissions after a call has followed
+/// its paths. Some compilers put `lookup_open` into `path_openat`. The walk along a path is never
+/// part of these: it has `link_path_walk`.
 const LAST_CHECKS: &str = "lookup_open path_openat may_o_create may_create may_delete may_setattr notify_change xattr_permission
     __vfs_setxattr __vfs_removexattr vfs_create vfs_link vfs_mkdir vfs_mknod vfs_rename vfs_rmdir vfs_symlink vfs_unlink";
 /// The numbers of `syncfs` for 32-bit processes.
@@ -73,12 +82,16 @@ const SYNCFS_32: [i64; 2] = [344, 373];
 /// The numbers of `truncate`, `ftruncate` and their 64-bit forms for 32-bit processes.
 const TRUNCATE_32: [i64; 4] = [92, 93, 193, 194];
 
-/// Whether `/proc/TID/stack` shows one of the `LAST_CHECKS`. Only the nearest caller counts: below overlayfs, a change
-/// looks further names up.
+/// Whether `/proc/TID/stack` shows one of the `LAST_CHECKS`. Only the nearest caller counts: below
+/// overlayfs, a change looks further names up.
 fn is_last_check(stack: &[u8]) -> bool {
     let mut functions = procfs::words(stack).filter(|word| word.contains('+'));
     functions.any(|function| function.starts_with("inode_permission"))
-        && functions.next().is_some_and(|caller| LAST_CHECKS.split_whitespace().any(|check| caller.starts_with(check)))
+        && functions.next().is_some_and(|caller| {
+            LAST_CHECKS
+                .split_whitespace()
+                .any(|check| caller.starts_with(check))
+        })
 }
 
 impl Place {
@@ -88,12 +101,20 @@ impl Place {
         if first == "running" {
             return Place::Running;
         }
-        let numbers: Vec<u64> = words.filter_map(|w| u64::from_str_radix(w.trim_start_matches("0x"), 16).ok()).collect();
+        let numbers: Vec<u64> = words
+            .filter_map(|w| u64::from_str_radix(w.trim_start_matches("0x"), 16).ok())
+            .collect();
         match first.parse::<i64>() {
             Ok(_) if numbers.len() > 2 && numbers.iter().all(|n| *n == 0) => Place::Kernel,
             Ok(call) if call >= 0 && numbers.len() > 2 => {
-                let is_low = numbers[numbers.len() - 2..].iter().all(|address| *address <= u32::MAX.into());
-                Place::Call { number: call & !X32, second_argument: numbers[1], is_low }
+                let is_low = numbers[numbers.len() - 2..]
+                    .iter()
+                    .all(|address| *address <= u32::MAX.into());
+                Place::Call {
+                    number: call & !X32,
+                    second_argument: numbers[1],
+                    is_low,
+                }
             }
             _ => Place::Nowhere,
         }
@@ -133,22 +154,37 @@ impl Place {
 
     /// Whether this call writes and waits for the result.
     fn writes(self) -> bool {
-        let calls = [libc::SYS_write, libc::SYS_pwrite64, libc::SYS_writev, libc::SYS_pwritev, libc::SYS_pwritev2];
-        let copies = [libc::SYS_sendfile, libc::SYS_splice, libc::SYS_copy_file_range];
+        let calls = [
+            libc::SYS_write,
+            libc::SYS_pwrite64,
+            libc::SYS_writev,
+            libc::SYS_pwritev,
+            libc::SYS_pwritev2,
+        ];
+        let copies = [
+            libc::SYS_sendfile,
+            libc::SYS_splice,
+            libc::SYS_copy_file_range,
+        ];
         self.is_in(&calls, &WRITE_32) || self.is_in(&copies, &[])
     }
 
     /// Whether this call is a rename.
     fn renames(self) -> bool {
-        self.is_in(&[libc::SYS_renameat, libc::SYS_renameat2], &RENAME_32) || self.is_in(&RENAME, &[])
+        self.is_in(&[libc::SYS_renameat, libc::SYS_renameat2], &RENAME_32)
+            || self.is_in(&RENAME, &[])
     }
 
     /// Whether this call returns attributes to the program.
     fn stats(self) -> bool {
-        self.is_in(&[libc::SYS_fstat, libc::SYS_newfstatat, libc::SYS_statx], &[]) || self.is_in(&STAT, &[])
+        self.is_in(
+            &[libc::SYS_fstat, libc::SYS_newfstatat, libc::SYS_statx],
+            &[],
+        ) || self.is_in(&STAT, &[])
     }
 
-    /// Whether this call flushes one file system and reports errors. (`sync` flushes all of them, and returns no error.)
+    /// Whether this call flushes one file system and reports errors. (`sync` flushes all of them,
+    /// and returns no error.)
     fn syncs_one(self) -> bool {
         self.is_in(&[libc::SYS_syncfs], &SYNCFS_32)
     }
@@ -162,13 +198,18 @@ impl Place {
 impl Thread {
     /// Whether `/proc` shows the thread in `F_OFD_SETLKW`.
     pub(crate) async fn locks_open_file(self) -> bool {
-        Place::of(self.0, SURELY).await.is_some_and(Place::locks_open_file)
+        Place::of(self.0, SURELY)
+            .await
+            .is_some_and(Place::locks_open_file)
     }
 
-    /// Whether `/proc` shows that the thread's call uses no further name. It may hold a directory's lock then.
+    /// Whether `/proc` shows that the thread's call uses no further name. It may hold a directory's
+    /// lock then.
     pub(crate) async fn has_used_names(self) -> bool {
         // Only a thread that sleeps has a reliable stack.
-        Place::of(self.0, SURELY).await.is_some_and(|place| place != Place::Running)
+        Place::of(self.0, SURELY)
+            .await
+            .is_some_and(|place| place != Place::Running)
             && procfs::read(self.0, "stack").is_some_and(|stack| is_last_check(&stack))
     }
 
@@ -182,7 +223,8 @@ impl Thread {
         Place::of(self.0, SHORTLY).await.is_some_and(Place::renames)
     }
 
-    /// Whether `/proc` shows the thread in a call that returns attributes. Other calls, such as `open`, also request attributes.
+    /// Whether `/proc` shows the thread in a call that returns attributes. Other calls, such as
+    /// `open`, also request attributes.
     pub(crate) async fn stats(self) -> bool {
         Place::of(self.0, SHORTLY).await.is_some_and(Place::stats)
     }
@@ -194,10 +236,13 @@ impl Thread {
 
     /// Whether `/proc` shows the thread in a call that sets a file's size.
     pub(crate) async fn sets_size(self) -> bool {
-        Place::of(self.0, PERHAPS).await.is_some_and(Place::sets_size)
+        Place::of(self.0, PERHAPS)
+            .await
+            .is_some_and(Place::sets_size)
     }
 
-    /// Whether the thread, which flushes everything, can return an error to its program. True if the thread cannot be seen.
+    /// Whether the thread, which flushes everything, can return an error to its program. True if
+    /// the thread cannot be seen.
     pub(crate) async fn can_get_report(self) -> bool {
         Place::of(self.0, SURELY).await.is_none_or(Place::syncs_one)
     }
@@ -214,7 +259,8 @@ impl Thread {
 
     /// The command line, with a NUL after each word, if the thread is the only one of this program.
     pub(crate) fn arguments_of(self, program: &str) -> Option<Vec<u8>> {
-        let is_alone = || Status::of(self.0).is_some_and(|status| status.number("Threads", 0) == Some(1));
+        let is_alone =
+            || Status::of(self.0).is_some_and(|status| status.number("Threads", 0) == Some(1));
         (self.runs(program) && is_alone()).then(|| procfs::read(self.0, "cmdline"))?
     }
 
@@ -227,16 +273,23 @@ impl Thread {
 mod tests {
     use super::*;
 
-    /// A read of a caller's memory waits for a lock that the caller's other threads can hold while they wait for the mount. This
-    /// child has unmapped its command line, so such a read would give the wrong answer.
+    /// A read of a caller's memory waits for a lock that the caller's other threads can hold while
+    /// they wait for the mount. This child has unmapped its command line, so such a read would give
+    /// the wrong answer.
     #[test]
     fn kernel_threads_show_without_their_memory() {
         let stat = String::from_utf8(procfs::read(std::process::id(), "stat").unwrap()).unwrap();
-        let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
+        let fields: Vec<&str> = stat
+            .rsplit_once(')')
+            .unwrap()
+            .1
+            .split_whitespace()
+            .collect();
         // These are `arg_start` and `arg_end` in proc_pid_stat(5). No page is larger than 64 KiB.
         let [start, end] = [48, 49].map(|field| fields[field - 3].parse::<usize>().unwrap());
         let start = start & !0xffff;
-        // SAFETY: the child makes only system calls, and runs on the stack of this thread, which is not the unmapped one.
+        // SAFETY: the child makes only system calls, and runs on the stack of this thread, which is
+        // not the unmapped one.
         let child = std::thread::spawn(move || unsafe {
             let child = libc::fork();
             if child == 0 {
@@ -260,49 +313,111 @@ mod tests {
         assert_eq!(first.is_kernel(), first.runs("kthreadd"));
         let own = Thread(std::process::id());
         let asked = std::thread::spawn(move || own.arguments_of(&own.program().unwrap()));
-        assert_eq!(asked.join().unwrap(), None, "this process has several threads");
+        assert_eq!(
+            asked.join().unwrap(),
+            None,
+            "this process has several threads"
+        );
     }
 
     #[test]
     fn only_the_nearest_caller_counts() {
         let is_last = |functions: &str| {
-            is_last_check(functions.split(' ').map(|name| format!("[<0>] {name}+0x1/0x9\n")).collect::<String>().as_bytes())
+            is_last_check(
+                functions
+                    .split(' ')
+                    .map(|name| format!("[<0>] {name}+0x1/0x9\n"))
+                    .collect::<String>()
+                    .as_bytes(),
+            )
         };
-        assert!(is_last("fuse_permission inode_permission may_delete_dentry vfs_unlink"));
+        assert!(is_last(
+            "fuse_permission inode_permission may_delete_dentry vfs_unlink"
+        ));
         assert!(is_last("inode_permission lookup_open.isra.0 path_openat"));
-        assert!(!is_last("inode_permission link_path_walk.part.0 path_openat"));
-        assert!(!is_last("inode_permission lookup_one ovl_do_remove vfs_unlink") && !is_last("vfs_unlink"));
+        assert!(!is_last(
+            "inode_permission link_path_walk.part.0 path_openat"
+        ));
+        assert!(
+            !is_last("inode_permission lookup_one ovl_do_remove vfs_unlink")
+                && !is_last("vfs_unlink")
+        );
     }
 
-    /// On arm64, these are `io_getevents` and `semop`. A thread can wait there while its asynchronous write fails.
+    /// On arm64, these are `io_getevents` and `semop`. A thread can wait there while its
+    /// asynchronous write fails.
     #[test]
     fn narrow_numbers_need_a_narrow_process() {
-        let wide = |call| Place::parse(format!("{call} 0x4 0x1 0x1 0x0 0x0 0x0 0xffffd0a1c2e0 0x41a2c8"));
+        let wide = |call| {
+            Place::parse(format!(
+                "{call} 0x4 0x1 0x1 0x0 0x0 0x0 0xffffd0a1c2e0 0x41a2c8"
+            ))
+        };
         assert!(!wide(4).writes() && !wide(193).sets_size() && wide(libc::SYS_write).writes());
     }
 
     #[test]
     fn number_and_argument_identify_a_call() {
-        let line = |call: i64, second: i32| format!("{call} 0x4 {second:#x} 0x1 0x0 0x7eff 0x0 0x7fff12 0x7eff50");
+        let line = |call: i64, second: i32| {
+            format!("{call} 0x4 {second:#x} 0x1 0x0 0x7eff 0x0 0x7fff12 0x7eff50")
+        };
         let is_open_file = |call, second| Place::parse(line(call, second)).locks_open_file();
-        assert!(is_open_file(libc::SYS_fcntl, libc::F_OFD_SETLKW) && is_open_file(221, libc::F_OFD_SETLKW));
-        assert!(!is_open_file(libc::SYS_fcntl | X32, libc::F_SETLKW) && !is_open_file(libc::SYS_read, libc::F_OFD_SETLKW));
+        assert!(
+            is_open_file(libc::SYS_fcntl, libc::F_OFD_SETLKW)
+                && is_open_file(221, libc::F_OFD_SETLKW)
+        );
+        assert!(
+            !is_open_file(libc::SYS_fcntl | X32, libc::F_SETLKW)
+                && !is_open_file(libc::SYS_read, libc::F_OFD_SETLKW)
+        );
         let kernel = Place::parse("0 0x0 0x0 0x0 0x0 0x0 0x0 0x0 0x0");
         assert!(!kernel.locks_open_file() && !kernel.sets_size());
         assert_eq!(Place::parse("running\n"), Place::Running);
-        for garbage in ["", "-1 0x7fff 0x7eff 0x1", "-1 0x0 0x0", "x 0x0 0x0 0x0", "73"] {
+        for garbage in [
+            "",
+            "-1 0x7fff 0x7eff 0x1",
+            "-1 0x0 0x0",
+            "x 0x0 0x0 0x0",
+            "73",
+        ] {
             assert_eq!(Place::parse(garbage), Place::Nowhere, "{garbage}");
         }
         let writes = |call| Place::parse(line(call, 0)).writes();
         assert!(writes(libc::SYS_pwrite64) && writes(libc::SYS_writev | X32) && writes(4));
-        assert!(!writes(libc::SYS_io_submit) && !writes(libc::SYS_io_uring_enter) && !kernel.writes());
-        let (renames, stats) = (|call| Place::parse(line(call, 0)).renames(), |call| Place::parse(line(call, 0)).stats());
-        assert!(renames(libc::SYS_renameat2) && renames(libc::SYS_renameat) && !renames(libc::SYS_unlinkat) && !kernel.renames());
-        assert!(stats(libc::SYS_statx) && stats(libc::SYS_fstat) && !stats(libc::SYS_openat) && !stats(libc::SYS_execve));
+        assert!(
+            !writes(libc::SYS_io_submit) && !writes(libc::SYS_io_uring_enter) && !kernel.writes()
+        );
+        let (renames, stats) = (
+            |call| Place::parse(line(call, 0)).renames(),
+            |call| Place::parse(line(call, 0)).stats(),
+        );
+        assert!(
+            renames(libc::SYS_renameat2)
+                && renames(libc::SYS_renameat)
+                && !renames(libc::SYS_unlinkat)
+                && !kernel.renames()
+        );
+        assert!(
+            stats(libc::SYS_statx)
+                && stats(libc::SYS_fstat)
+                && !stats(libc::SYS_openat)
+                && !stats(libc::SYS_execve)
+        );
         let syncs_one = |call| Place::parse(line(call, 0)).syncs_one();
-        assert!(syncs_one(libc::SYS_syncfs) && syncs_one(344) && !syncs_one(libc::SYS_sync) && !kernel.syncs_one());
+        assert!(
+            syncs_one(libc::SYS_syncfs)
+                && syncs_one(344)
+                && !syncs_one(libc::SYS_sync)
+                && !kernel.syncs_one()
+        );
         let sets_size = |call| Place::parse(line(call, 0)).sets_size();
-        assert!(sets_size(libc::SYS_ftruncate) && sets_size(libc::SYS_truncate | X32) && sets_size(194));
-        assert!(!sets_size(libc::SYS_io_submit) && !sets_size(libc::SYS_io_uring_enter) && !sets_size(libc::SYS_pwrite64));
+        assert!(
+            sets_size(libc::SYS_ftruncate) && sets_size(libc::SYS_truncate | X32) && sets_size(194)
+        );
+        assert!(
+            !sets_size(libc::SYS_io_submit)
+                && !sets_size(libc::SYS_io_uring_enter)
+                && !sets_size(libc::SYS_pwrite64)
+        );
     }
 }

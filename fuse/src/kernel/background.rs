@@ -1,10 +1,12 @@
 //! Keeps reads that wait from taking all of the kernel's places for background requests.
 //!
-//! The kernel fills its cache in the background, and allows each mount only so many such requests. A read of absent blocks keeps its
-//! place until they return, so enough of them would stop all reads of the mount. The daemon cannot fail such a read: it looks like
-//! one in the foreground, whose error would reach the program. So the daemon adds a place for each read that waits long.
+//! The kernel fills its cache in the background, and allows each mount only so many such requests.
+//! A read of absent blocks keeps its place until they return, so enough of them would stop all
+//! reads of the mount. The daemon cannot fail such a read: it looks like one in the foreground,
+//! whose error would reach the program. So the daemon adds a place for each read that waits long.
 //!
-//! Invariant: the added places hold at most `LENT_BYTES_MAX` of the kernel's cache, which it cannot reclaim meanwhile.
+//! Invariant: the added places hold at most `LENT_BYTES_MAX` of the kernel's cache, which it cannot
+//! reclaim meanwhile.
 //!
 //! Excludes: mounts whose device the daemon does not know. They keep their limit.
 
@@ -16,8 +18,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::time::Duration;
 
-/// Maximum number of requests that the kernel may have in flight in the background (read-ahead, write-back of mappings,
-/// asynchronous I/O), beside the reads that wait long.
+/// Maximum number of requests that the kernel may have in flight in the background (read-ahead,
+/// write-back of mappings, asynchronous I/O), beside the reads that wait long.
 pub(crate) const BACKGROUND_MAX: u16 = 128;
 /// A read gets a place of its own after this time.
 const PATIENCE: Duration = Duration::from_millis(250);
@@ -50,27 +52,47 @@ impl Drop for Lent<'_> {
 }
 
 impl Places {
-    /// Each write wakes one thread that waits for a place. Only `found` reports an error, because later writes would repeat it.
+    /// Each write wakes one thread that waits for a place. Only `found` reports an error, because
+    /// later writes would repeat it.
     fn tell_kernel(&self) -> io::Result<()> {
         let limit = (BACKGROUND_MAX + self.lent).to_string();
         // These files have no position, so each write replaces the value.
-        self.settings.iter().try_for_each(|mut setting| setting.write_all(limit.as_bytes()))
+        self.settings
+            .iter()
+            .try_for_each(|mut setting| setting.write_all(limit.as_bytes()))
     }
 }
 
-/// Opens the settings through a private mount, because not every machine has one on `/sys/fs/fuse/connections`.
+/// Opens the settings through a private mount, because not every machine has one on
+/// `/sys/fs/fuse/connections`.
 fn open_settings(Device(major, minor): Device) -> io::Result<Vec<File>> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
-    let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    let root = fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?;
     // The directory has the kernel's own form of the device number.
     let path = |name| format!("{}/{name}", major << 20 | minor);
-    let open = |name| Ok(openat(&root, path(name), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?.into());
-    ["congestion_threshold", "max_background"].into_iter().map(open).collect()
+    let open = |name| {
+        Ok(openat(
+            &root,
+            path(name),
+            OFlags::WRONLY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?
+        .into())
+    };
+    ["congestion_threshold", "max_background"]
+        .into_iter()
+        .map(open)
+        .collect()
 }
 
 impl Background {
-    /// Takes control of the mount's limit. That also takes back the places which a previous daemon has left.
+    /// Takes control of the mount's limit. That also takes back the places which a previous daemon
+    /// has left.
     pub(crate) fn found(&self, device: Device) {
         let told = open_settings(device).and_then(|settings| {
             let mut places = self.0.lock();
@@ -84,14 +106,21 @@ impl Background {
 
     fn lend(&self, bytes: u32) -> Option<Lent<'_>> {
         let (mut places, bytes) = (self.0.lock(), bytes.max(READ_BYTES_MIN));
-        places.lent_bytes = places.lent_bytes.checked_add(bytes).filter(|sum| *sum <= LENT_BYTES_MAX)?;
+        places.lent_bytes = places
+            .lent_bytes
+            .checked_add(bytes)
+            .filter(|sum| *sum <= LENT_BYTES_MAX)?;
         places.lent += 1;
         let _ = places.tell_kernel();
         Some(Lent(self, bytes))
     }
 
     /// Runs a read that fills this many bytes of the kernel's cache.
-    pub(crate) async fn read<T>(&self, cached_bytes: u32, read: impl Future<Output = T> + Unpin) -> T {
+    pub(crate) async fn read<T>(
+        &self,
+        cached_bytes: u32,
+        read: impl Future<Output = T> + Unpin,
+    ) -> T {
         let lend = async {
             let _lent = loop {
                 // The box keeps the futures of the reads that never wait small.
@@ -118,6 +147,9 @@ mod tests {
     fn added_places_hold_limited_memory() {
         let background = Background::default();
         let lend_all = |bytes| Vec::from_iter(std::iter::from_fn(|| background.lend(bytes))).len();
-        assert_eq!([lend_all(1 << 20), lend_all(0), lend_all(1 << 20)], [256, 16_384, 256]);
+        assert_eq!(
+            [lend_all(1 << 20), lend_all(0), lend_all(1 << 20)],
+            [256, 16_384, 256]
+        );
     }
 }

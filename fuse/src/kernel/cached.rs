@@ -1,37 +1,46 @@
 //! A record of what the kernel may have cached for one mount.
 //!
-//! For each inode that the kernel knows, this table records how often the kernel looked it up. It records whether the kernel may
-//! have cached attributes under a token. It also records the last data version observed in
-//! the kernel, and how old the kernel's pages may be.
+//! For each inode that the kernel knows, this table records how often the kernel looked it up. It
+//! records whether the kernel may have cached attributes under a token. It also records the last
+//! data version observed in the kernel, and how old the kernel's pages may be.
 //!
 //! Invariants:
-//! - `attributes` is set before the daemon sends a cacheable reply. Only code that then invalidates clears it. So a revocation
-//!   never misses a reply.
+//! - `attributes` is set before the daemon sends a cacheable reply. Only code that then invalidates
+//!   clears it. So a revocation never misses a reply.
 //! - While a directory's name barrier is shut, the kernel may not cache its attributes (`names`).
-//! - An operation that began before an inode's last revocation replies with a lifetime of zero, because its token may be gone.
-//! - After a revocation the kernel may cache an inode again only when it has definitely applied a later reply (`settled`).
-//! - The kernel may cache a file's attributes only while its pages are as new, and while no thread on this node changes the data.
-//! - A `read()` through the page cache continues only if the kernel definitely has the current size, and no older pages.
-//!   Otherwise the read is *doubtful*, and waits until the kernel is up to date (`invalidate`). `open()` waits in the same way,
-//!   because the kernel checks the mode that it has cached. So does every other request for a file's attributes, since it looks
-//!   the same.
+//! - An operation that began before an inode's last revocation replies with a lifetime of zero,
+//!   because its token may be gone.
+//! - After a revocation the kernel may cache an inode again only when it has definitely applied a
+//!   later reply (`settled`).
+//! - The kernel may cache a file's attributes only while its pages are as new, and while no thread
+//!   on this node changes the data.
+//! - A `read()` through the page cache continues only if the kernel definitely has the current
+//!   size, and no older pages. Otherwise the read is *doubtful*, and waits until the kernel is up
+//!   to date (`invalidate`). `open()` waits in the same way, because the kernel checks the mode
+//!   that it has cached. So does every other request for a file's attributes, since it looks the
+//!   same.
 //!
-//! Why replies need no lock: the kernel notes its attribute version when it *sends* LOOKUP, GETATTR and READDIRPLUS. If an
-//! invalidation overtakes the reply, the kernel drops the attributes in it. It does not do so for SETATTR and LINK, so their
-//! replies carry attributes with a lifetime of zero. The reply about a new inode is like that to a first look-up.
+//! Why replies need no lock: the kernel notes its attribute version when it *sends* LOOKUP, GETATTR
+//! and READDIRPLUS. If an invalidation overtakes the reply, the kernel drops the attributes in it.
+//! It does not do so for SETATTR and LINK, so their replies carry attributes with a lifetime of
+//! zero. The reply about a new inode is like that to a first look-up.
 //!
-//! If the kernel drops the attributes that a `read()` has asked for, the read continues with the size that the kernel had before.
-//! That is right only if this size was valid when the `read()` began. So an invalidation must never overtake the first reply
-//! after a revocation. Hence *settling*: that reply has a lifetime of zero, so a further revocation has nothing to invalidate.
-//! When the same thread makes another request, the kernel has applied the reply. From then on, dropped replies are harmless.
+//! If the kernel drops the attributes that a `read()` has asked for, the read continues with the
+//! size that the kernel had before. That is right only if this size was valid when the `read()`
+//! began. So an invalidation must never overtake the first reply after a revocation. Hence
+//! *settling*: that reply has a lifetime of zero, so a further revocation has nothing to
+//! invalidate. When the same thread makes another request, the kernel has applied the reply. From
+//! then on, dropped replies are harmless.
 //!
-//! This is enough for directories, but not for files. The kernel also drops every reply about a file while a thread sets the
-//! size. And when a reply makes the kernel drop old pages, it applies the new time first. A second thread with the same reply
-//! then sees nothing new, and reads the old pages. Replies show neither of these. So a file is settled by asking the kernel what
-//! it has, and by purging its pages. If the kernel cannot be asked, we assume that one reply is enough (`assume`).
+//! This is enough for directories, but not for files. The kernel also drops every reply about a
+//! file while a thread sets the size. And when a reply makes the kernel drop old pages, it applies
+//! the new time first. A second thread with the same reply then sees nothing new, and reads the old
+//! pages. Replies show neither of these. So a file is settled by asking the kernel what it has, and
+//! by purging its pages. If the kernel cannot be asked, we assume that one reply is enough
+//! (`assume`).
 //!
-//! Excludes: notifications (`invalidate`), the requests themselves (`fuse`), and which replies may still be in flight
-//! (`replies`).
+//! Excludes: notifications (`invalidate`), the requests themselves (`fuse`), and which replies may
+//! still be in flight (`replies`).
 
 pub(crate) mod naming;
 mod owners;
@@ -56,7 +65,8 @@ use tokio::time::Instant;
 const SHARDS: usize = 64;
 /// A program that keeps asking about an inode asks again within this time.
 const ASKS_AGAIN: Duration = Duration::from_secs(2);
-/// The longest time for which the reply to a change is held back while one of our threads asks the kernel.
+/// The longest time for which the reply to a change is held back while one of our threads asks the
+/// kernel.
 const HELD_MAX: Duration = Duration::from_millis(10);
 /// How long to wait for the replies to requests that are in flight.
 const BUSY: Duration = Duration::from_millis(3);
@@ -74,7 +84,8 @@ pub(crate) struct Answer {
     /// The user and the group.
     pub(crate) owner: (u32, u32),
     pub(crate) is_directory: bool,
-    /// Another mount on this node can change the inode, and does not wait until this kernel has instantiated it.
+    /// Another mount on this node can change the inode, and does not wait until this kernel has
+    /// instantiated it.
     pub(crate) has_siblings: bool,
     /// The version of the data; `None` if the inode is not a file.
     pub(crate) version: Option<u64>,
@@ -106,12 +117,13 @@ pub(crate) enum ReplyKind {
     Probe,
     /// It always applies the reply: SETATTR and LINK.
     Forced,
-    /// It always applies the reply, which is the first about a new inode: CREATE, MKDIR and the like.
+    /// It always applies the reply, which is the first about a new inode: CREATE, MKDIR and the
+    /// like.
     New,
 }
 
-/// A timestamp, in units of 10 ms since the table was created; 0: never. It wraps after 497 days. An event of that age then looks
-/// recent for a moment, which only makes the table more careful.
+/// A timestamp, in units of 10 ms since the table was created; 0: never. It wraps after 497 days.
+/// An event of that age then looks recent for a moment, which only makes the table more careful.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Stamp(u32);
 
@@ -122,7 +134,8 @@ const SEVERAL: u32 = u32::MAX;
 const STAMP_MS: u128 = 10;
 const STAMP: Duration = Duration::from_millis(STAMP_MS as u64);
 
-/// The record of an inode that the kernel knows. There may be millions, so `Rest` has the fields that only few of them need.
+/// The record of an inode that the kernel knows. There may be millions, so `Rest` has the fields
+/// that only few of them need.
 #[derive(Debug, Default)]
 struct Inode {
     generation: u64,
@@ -132,7 +145,8 @@ struct Inode {
     /// See `confirmed()`.
     confirmed: u64,
     rest: Option<Box<Rest>>,
-    /// The name under which the kernel last received the inode; the default if there is none, or it may no longer be valid.
+    /// The name under which the kernel last received the inode; the default if there is none, or it
+    /// may no longer be valid.
     found: Found,
     /// The count saturates at its maximum, and the table then keeps the inode forever.
     lookups: u32,
@@ -142,7 +156,8 @@ struct Inode {
     asked_at: Stamp,
     /// When the kernel may last have received a name that leads to the inode.
     found_at: Stamp,
-    /// The thread that got attributes to cache, and may not have processed them yet; 0: none; or `SEVERAL`.
+    /// The thread that got attributes to cache, and may not have processed them yet; 0: none; or
+    /// `SEVERAL`.
     sent: u32,
     is_confirmed: bool,
     has_pages: bool,
@@ -151,7 +166,8 @@ struct Inode {
     /// This mount has made the inode, and nobody else has had its token.
     is_private: bool,
     is_file: bool,
-    /// The kernel has definitely applied a reply since the last revocation. (For a file: a probe confirmed the attributes.)
+    /// The kernel has definitely applied a reply since the last revocation. (For a file: a probe
+    /// confirmed the attributes.)
     settled: bool,
     /// Purges in flight.
     purging: u8,
@@ -167,15 +183,25 @@ struct Rest {
     asked: u8,
     /// Look-ups in this directory that are in flight.
     looking: u16,
-    /// The attributes that the inode had when it was removed. A process may still hold it without having it open (as its working
-    /// directory, or by `O_PATH`), and ask for them.
+    /// The attributes that the inode had when it was removed. A process may still hold it without
+    /// having it open (as its working directory, or by `O_PATH`), and ask for them.
     last_attributes: Option<Box<Attributes>>,
 }
 
 impl Rest {
     fn is_empty(&self) -> bool {
-        let Rest { reowned_at, replies, asked, looking, last_attributes } = self;
-        reowned_at.is_none() && replies.is_empty() && *asked == 0 && *looking == 0 && last_attributes.is_none()
+        let Rest {
+            reowned_at,
+            replies,
+            asked,
+            looking,
+            last_attributes,
+        } = self;
+        reowned_at.is_none()
+            && replies.is_empty()
+            && *asked == 0
+            && *looking == 0
+            && last_attributes.is_none()
     }
 }
 
@@ -193,14 +219,21 @@ impl Changing<'_> {
     /// Records that the change is applied. From now on its reply may undo what another node does.
     pub(crate) fn reach(&mut self, reach: Reach) {
         self.reach = Some(reach);
-        if let Some(rest) = self.cache.shard(self.ino).lock().get_mut(&self.ino).and_then(|inode| inode.rest.as_mut()) {
+        if let Some(rest) = self
+            .cache
+            .shard(self.ino)
+            .lock()
+            .get_mut(&self.ino)
+            .and_then(|inode| inode.rest.as_mut())
+        {
             rest.replies.reach(self.thread, reach);
         }
     }
 
-    /// Completes the change, except for the reply. Waits for a moment while one of our threads asks the kernel about the file.
-    /// Each change that ends makes the kernel drop the reply to that thread. The thread needs no lock that a change holds in the
-    /// kernel, and no token that this change still has. But it may itself wait for a token, or until a size is set, so this wait
+    /// Completes the change, except for the reply. Waits for a moment while one of our threads asks
+    /// the kernel about the file. Each change that ends makes the kernel drop the reply to that
+    /// thread. The thread needs no lock that a change holds in the kernel, and no token that this
+    /// change still has. But it may itself wait for a token, or until a size is set, so this wait
     /// is short.
     pub(crate) async fn finish(self) {
         if !self.cache.is_asked(self.ino) {
@@ -223,7 +256,9 @@ impl Changing<'_> {
 impl Drop for Changing<'_> {
     fn drop(&mut self) {
         let mut shard = self.cache.shard(self.ino).lock();
-        let Some(inode) = shard.get_mut(&self.ino) else { return };
+        let Some(inode) = shard.get_mut(&self.ino) else {
+            return;
+        };
         if self.reach.is_none() || self.thread == 0 {
             // The kernel does not hear of a part that was applied, or nothing shows when it does.
             inode.set_confirmed(None);
@@ -256,8 +291,8 @@ impl Inode {
         (self.has_pages, self.pages) = (pages.is_some(), pages.unwrap_or(0));
     }
 
-    /// The version whose attributes a probe found in the kernel. After that the kernel can only get newer ones (but see
-    /// `RepliesInFlight::may_undo`).
+    /// The version whose attributes a probe found in the kernel. After that the kernel can only get
+    /// newer ones (but see `RepliesInFlight::may_undo`).
     fn confirmed(&self) -> Option<u64> {
         self.is_confirmed.then_some(self.confirmed)
     }
@@ -271,12 +306,16 @@ impl Inode {
         self.purging > 0 || self.pages().is_some_and(|pages| pages != version)
     }
 
-    /// Whether we must ask the kernel before we can rely on it to have these attributes of a file, or newer ones.
+    /// Whether we must ask the kernel before we can rely on it to have these attributes of a file,
+    /// or newer ones.
     fn is_doubtful(&self, sent: Data) -> bool {
         let may_be_undone = self.replies().is_some_and(|replies| replies.may_undo(sent));
-        // Since the inode has settled, each change went through this kernel. It follows the size by itself when it gets the reply.
+        // Since the inode has settled, each change went through this kernel. It follows the size by
+        // itself when it gets the reply.
         let has_followed = self.replies().is_none_or(RepliesInFlight::is_empty);
-        let has_version = self.confirmed().is_some_and(|version| version >= sent.version || has_followed);
+        let has_version = self
+            .confirmed()
+            .is_some_and(|version| version >= sent.version || has_followed);
         !self.settled || !has_version || may_be_undone
     }
 
@@ -334,7 +373,11 @@ impl Inode {
 
     fn revoke(&mut self, number: u64) -> Forgotten {
         let attributes = take(&mut self.attributes);
-        let forgotten = Forgotten { attributes, pages: self.has_pages, revocation: Revocation(number) };
+        let forgotten = Forgotten {
+            attributes,
+            pages: self.has_pages,
+            revocation: Revocation(number),
+        };
         self.is_private = false;
         self.sent = 0;
         self.unsettle(number);
@@ -361,7 +404,8 @@ pub(crate) struct Forgotten {
 pub(crate) enum Refresh {
     /// No: they are gone, or a reply will purge them.
     Needless,
-    /// Not yet: a purge could make the kernel drop replies that are in flight. Ask again after this time.
+    /// Not yet: a purge could make the kernel drop replies that are in flight. Ask again after this
+    /// time.
     Later(Duration),
     /// Yes. This table counts the purge as running until `purged`.
     Now,
@@ -386,7 +430,9 @@ pub(crate) struct Looking<'a>(&'a KernelCache, u64);
 impl Drop for Looking<'_> {
     fn drop(&mut self) {
         let Looking(cache, directory) = *self;
-        cache.lower(directory, |rest| rest.looking = rest.looking.saturating_sub(1));
+        cache.lower(directory, |rest| {
+            rest.looking = rest.looking.saturating_sub(1)
+        });
     }
 }
 
@@ -487,7 +533,8 @@ impl KernelCache {
         let now = self.stamp().0;
         // The count skips 0.
         let past = now.wrapping_sub(stamp.0) - u32::from(now < stamp.0);
-        (stamp != Stamp::default()).then(|| Duration::from_millis(u64::from(past) * STAMP_MS as u64))
+        (stamp != Stamp::default())
+            .then(|| Duration::from_millis(u64::from(past) * STAMP_MS as u64))
     }
 
     /// Call this before an operation asks for its tokens.
@@ -499,23 +546,41 @@ impl KernelCache {
         self.moments.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Call this before attributes of an inode are sent. Returns how long the kernel may cache them, at most `ttl`.
-    pub(crate) fn record(&self, start: Moment, ino: u64, answer: Answer, ttl: Duration) -> Duration {
+    /// Call this before attributes of an inode are sent. Returns how long the kernel may cache
+    /// them, at most `ttl`.
+    pub(crate) fn record(
+        &self,
+        start: Moment,
+        ino: u64,
+        answer: Answer,
+        ttl: Duration,
+    ) -> Duration {
         let is_shut = answer.is_directory && self.names().is_shut(ino);
         let mut shard = self.shard(ino).lock();
         let (was_known, revoked) = (shard.inodes.contains_key(&ino), shard.revoked);
         let inode = shard.inodes.entry(ino).or_insert_with(|| {
-            // The kernel creates a new inode from the first reply, whatever was invalidated in the meantime.
+            // The kernel creates a new inode from the first reply, whatever was invalidated in the
+            // meantime.
             let settled = revoked <= start.0 && !answer.has_siblings;
-            let (is_private, owner) = (settled && answer.how == ReplyKind::New, self.owner_hash(answer.owner));
-            Box::new(Inode { revoked, settled, is_private, owner, ..Inode::default() })
+            let (is_private, owner) = (
+                settled && answer.how == ReplyKind::New,
+                self.owner_hash(answer.owner),
+            );
+            Box::new(Inode {
+                revoked,
+                settled,
+                is_private,
+                owner,
+                ..Inode::default()
+            })
         });
         if !was_known || inode.generation != answer.generation {
             if was_known && !answer.looked_up {
                 // Only look-ups give the kernel a generation.
                 return Duration::ZERO;
             }
-            // The kernel creates a new inode, without pages. It still has to forget the look-ups of the old one.
+            // The kernel creates a new inode, without pages. It still has to forget the look-ups of
+            // the old one.
             inode.generation = answer.generation;
             if let Some(rest) = &mut inode.rest {
                 rest.last_attributes = None;
@@ -525,59 +590,92 @@ impl KernelCache {
         }
         inode.lookups = inode.lookups.saturating_add(u32::from(answer.looked_up));
         inode.is_file = answer.version.is_some();
-        *if answer.looked_up { &mut inode.found_at } else { &mut inode.asked_at } = self.stamp();
+        *if answer.looked_up {
+            &mut inode.found_at
+        } else {
+            &mut inode.asked_at
+        } = self.stamp();
         inode.found = answer.found.unwrap_or(inode.found);
         let current = inode.revoked <= start.0;
         inode.processed(answer.thread);
         self.record_owner(inode, answer);
         inode.send(answer, current);
-        let has_other_pages = answer.version.is_some_and(|version| inode.has_other_pages(version));
-        let may_cache = inode.settled && !has_other_pages && !inode.replies().is_some_and(RepliesInFlight::is_under_change);
-        let is_forced = answer.how == ReplyKind::Forced || answer.how == ReplyKind::New && was_known;
-        let lifetime = if current && may_cache && !is_shut && !is_forced { ttl } else { Duration::ZERO };
+        let has_other_pages = answer
+            .version
+            .is_some_and(|version| inode.has_other_pages(version));
+        let may_cache = inode.settled
+            && !has_other_pages
+            && !inode
+                .replies()
+                .is_some_and(RepliesInFlight::is_under_change);
+        let is_forced =
+            answer.how == ReplyKind::Forced || answer.how == ReplyKind::New && was_known;
+        let lifetime = if current && may_cache && !is_shut && !is_forced {
+            ttl
+        } else {
+            Duration::ZERO
+        };
         if !lifetime.is_zero() {
             // If `sent` is set, it is another thread: `processed` has just cleared this one.
-            inode.sent = if inode.sent == 0 && answer.thread != 0 { answer.thread } else { SEVERAL };
+            inode.sent = if inode.sent == 0 && answer.thread != 0 {
+                answer.thread
+            } else {
+                SEVERAL
+            };
             inode.attributes = true;
         }
         if inode.lookups == 0 && !was_known {
-            // This was not a look-up, but concerns the root, or raced with FORGET. Keep the entry: the root's is never forgotten,
-            // and others go with the next FORGET. A stray entry costs some bytes.
+            // This was not a look-up, but concerns the root, or raced with FORGET. Keep the entry:
+            // the root's is never forgotten, and others go with the next FORGET. A stray entry
+            // costs some bytes.
             inode.lookups = 1;
         }
         self.note(ino, inode);
         lifetime
     }
 
-    /// Whether the reply to a GETATTR must wait until the kernel has these attributes. If not, the kernel already has them or
-    /// newer ones, and may drop the reply.
+    /// Whether the reply to a GETATTR must wait until the kernel has these attributes. If not, the
+    /// kernel already has them or newer ones, and may drop the reply.
     pub(crate) fn doubt(&self, ino: u64, thread: u32, sent: Data) -> bool {
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return false };
+        let Some(inode) = shard.get_mut(&ino) else {
+            return false;
+        };
         inode.processed(thread);
         inode.is_doubtful(sent) || inode.has_other_pages(sent.version)
     }
 
-    /// Whether the kernel still lacks these attributes or newer ones, or has older pages. (Newer pages are fine: a read that
-    /// began earlier may return either version.)
+    /// Whether the kernel still lacks these attributes or newer ones, or has older pages. (Newer
+    /// pages are fine: a read that began earlier may return either version.)
     pub(crate) fn is_behind(&self, ino: u64, sent: Data) -> bool {
         let shard = self.shard(ino).lock();
-        let has_older = |inode: &Inode| inode.purging > 0 || inode.pages().is_some_and(|pages| pages < sent.version);
-        shard.get(&ino).is_some_and(|inode| inode.is_doubtful(sent) || has_older(inode))
+        let has_older = |inode: &Inode| {
+            inode.purging > 0 || inode.pages().is_some_and(|pages| pages < sent.version)
+        };
+        shard
+            .get(&ino)
+            .is_some_and(|inode| inode.is_doubtful(sent) || has_older(inode))
     }
 
-    /// Whether the kernel may have pages of a file that another node has changed since. (When this mount changes a file, the
-    /// kernel drops the pages by itself.)
+    /// Whether the kernel may have pages of a file that another node has changed since. (When this
+    /// mount changes a file, the kernel drops the pages by itself.)
     pub(crate) fn may_have_old_pages(&self, ino: u64) -> bool {
-        self.shard(ino).lock().get(&ino).is_some_and(|inode| inode.has_pages && !inode.settled || inode.purging > 0)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .is_some_and(|inode| inode.has_pages && !inode.settled || inode.purging > 0)
     }
 
     /// Whether the kernel may have pages of a file.
     pub(crate) fn has_pages(&self, ino: u64) -> bool {
-        self.shard(ino).lock().get(&ino).is_some_and(|inode| inode.has_pages)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .is_some_and(|inode| inode.has_pages)
     }
 
-    /// Hold this guard while one of our threads asks the kernel about an inode. It delays replies to changes of the inode.
+    /// Hold this guard while one of our threads asks the kernel about an inode. It delays replies
+    /// to changes of the inode.
     pub(crate) fn hold(&self, ino: u64) -> Held<'_> {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             let asked = &mut inode.rest().asked;
@@ -587,19 +685,37 @@ impl KernelCache {
     }
 
     fn is_asked(&self, ino: u64) -> bool {
-        self.shard(ino).lock().get(&ino).and_then(|inode| inode.rest.as_ref()).is_some_and(|rest| rest.asked > 0)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .and_then(|inode| inode.rest.as_ref())
+            .is_some_and(|rest| rest.asked > 0)
     }
 
-    /// Records that the kernel has the size from our last probe and, if `whole`, all other attributes. `accept`: ignores late
-    /// replies that may still undo this.
-    pub(crate) fn probed(&self, ino: u64, thread: u32, size: u64, whole: bool, accept: bool) -> NextStep {
+    /// Records that the kernel has the size from our last probe and, if `whole`, all other
+    /// attributes. `accept`: ignores late replies that may still undo this.
+    pub(crate) fn probed(
+        &self,
+        ino: u64,
+        thread: u32,
+        size: u64,
+        whole: bool,
+        accept: bool,
+    ) -> NextStep {
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return NextStep::Done };
-        let Some(replies) = inode.replies_mut() else { return NextStep::Retry };
-        let Some((version, holds)) = replies.asked(thread) else { return NextStep::Retry };
+        let Some(inode) = shard.get_mut(&ino) else {
+            return NextStep::Done;
+        };
+        let Some(replies) = inode.replies_mut() else {
+            return NextStep::Retry;
+        };
+        let Some((version, holds)) = replies.asked(thread) else {
+            return NextStep::Retry;
+        };
         let spoiled = accept && replies.give_up();
         let settles = whole && holds;
-        let may_be_undone = replies.may_undo(Data { version, size }) || settles && replies.may_unsettle();
+        let may_be_undone =
+            replies.may_undo(Data { version, size }) || settles && replies.may_unsettle();
         inode.spoil(spoiled);
         if may_be_undone {
             return NextStep::Retry;
@@ -616,19 +732,26 @@ impl KernelCache {
 
     /// Whether a late reply may still force older attributes on the kernel.
     pub(crate) fn may_be_forced(&self, ino: u64) -> bool {
-        self.shard(ino).lock().get(&ino).and_then(|inode| inode.replies()).is_some_and(RepliesInFlight::may_be_forced)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .and_then(|inode| inode.replies())
+            .is_some_and(RepliesInFlight::may_be_forced)
     }
 
     /// Marks the replies to exited threads as processed.
     pub(crate) fn processed_by_ended(&self, ino: u64, is_gone: impl Fn(u32) -> bool) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
-            let spoiled = inode.replies_mut().is_some_and(|replies| replies.processed_by_ended(is_gone));
+            let spoiled = inode
+                .replies_mut()
+                .is_some_and(|replies| replies.processed_by_ended(is_gone));
             inode.spoil(spoiled);
             inode.tidy();
         }
     }
 
-    /// Assumes that the kernel has this version and no pages of others. This is the fallback when probes are impossible.
+    /// Assumes that the kernel has this version and no pages of others. This is the fallback when
+    /// probes are impossible.
     pub(crate) fn assume(&self, ino: u64, version: u64) {
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
             if let Some(replies) = inode.replies_mut() {
@@ -653,18 +776,31 @@ impl KernelCache {
         }
     }
 
-    /// Whether this node is changing the file's data, or a thread may not have processed the reply to a change.
+    /// Whether this node is changing the file's data, or a thread may not have processed the reply
+    /// to a change.
     pub(crate) fn is_changing(&self, ino: u64) -> bool {
-        self.shard(ino).lock().get(&ino).and_then(|inode| inode.replies()).is_some_and(RepliesInFlight::is_changing)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .and_then(|inode| inode.replies())
+            .is_some_and(RepliesInFlight::is_changing)
     }
 
-    /// Records that a thread starts to change a file's data. Drop the returned guard just before the reply, or the thread's next
-    /// request would find it. `None`: the kernel does not know the file. True: the attributes that the kernel has cached must be
-    /// invalidated first, since others may see the change before the thread processes the reply. `append`: where the kernel expects
-    /// the appended data to end.
-    pub(crate) fn change(&self, ino: u64, thread: u32, append: Option<u64>) -> (Option<Changing<'_>>, bool) {
+    /// Records that a thread starts to change a file's data. Drop the returned guard just before
+    /// the reply, or the thread's next request would find it. `None`: the kernel does not know the
+    /// file. True: the attributes that the kernel has cached must be invalidated first, since
+    /// others may see the change before the thread processes the reply. `append`: where the kernel
+    /// expects the appended data to end.
+    pub(crate) fn change(
+        &self,
+        ino: u64,
+        thread: u32,
+        append: Option<u64>,
+    ) -> (Option<Changing<'_>>, bool) {
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return (None, false) };
+        let Some(inode) = shard.get_mut(&ino) else {
+            return (None, false);
+        };
         inode.processed(thread);
         let settled = inode.settled;
         let replies = &mut inode.rest().replies;
@@ -673,17 +809,31 @@ impl KernelCache {
             replies.append(thread, end, settled);
         }
         let cached = take(&mut inode.attributes);
-        (Some(Changing { cache: self, ino, thread, reach: None }), cached)
+        (
+            Some(Changing {
+                cache: self,
+                ino,
+                thread,
+                reach: None,
+            }),
+            cached,
+        )
     }
 
-    /// Records that a local thread has changed attributes that its reply does not carry. Returns what the kernel must refresh
-    /// eventually.
+    /// Records that a local thread has changed attributes that its reply does not carry. Returns
+    /// what the kernel must refresh eventually.
     pub(crate) fn unsettle(&self, ino: u64) -> Forgotten {
         let number = self.next_moment();
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return Forgotten::default() };
+        let Some(inode) = shard.get_mut(&ino) else {
+            return Forgotten::default();
+        };
         inode.unsettle(number);
-        Forgotten { pages: inode.has_pages, revocation: Revocation(number), ..Forgotten::default() }
+        Forgotten {
+            pages: inode.has_pages,
+            revocation: Revocation(number),
+            ..Forgotten::default()
+        }
     }
 
     /// Records a thread's next request about an inode.
@@ -693,7 +843,8 @@ impl KernelCache {
         }
     }
 
-    /// Hold this guard while a name is looked up in a directory. `None`: the kernel does not know the directory yet.
+    /// Hold this guard while a name is looked up in a directory. `None`: the kernel does not know
+    /// the directory yet.
     pub(crate) fn look_in(&self, directory: u64) -> Option<Looking<'_>> {
         let mut shard = self.shard(directory).lock();
         let looking = &mut shard.get_mut(&directory)?.rest().looking;
@@ -701,19 +852,25 @@ impl KernelCache {
         Some(Looking(self, directory))
     }
 
-    /// Whether a name is being looked up in a directory. If so, a thread that processes a listing may have to wait for that
-    /// look-up halfway through. This may take longer than the lifetime of a name, and the lifetime of the remaining ones would
-    /// begin only then.
+    /// Whether a name is being looked up in a directory. If so, a thread that processes a listing
+    /// may have to wait for that look-up halfway through. This may take longer than the lifetime of
+    /// a name, and the lifetime of the remaining ones would begin only then.
     pub(crate) fn is_looked_in(&self, directory: u64) -> bool {
-        self.shard(directory).lock().get(&directory).and_then(|inode| inode.rest.as_ref()).is_some_and(|rest| rest.looking > 0)
+        self.shard(directory)
+            .lock()
+            .get(&directory)
+            .and_then(|inode| inode.rest.as_ref())
+            .is_some_and(|rest| rest.looking > 0)
     }
 
-    /// Call this before an access control list is sent, in reply to a request that began at `start`. The kernel caches the list
-    /// until the inode's attributes are invalidated, whatever their lifetime. False: the list may be outdated by now, and must be
-    /// read again.
+    /// Call this before an access control list is sent, in reply to a request that began at
+    /// `start`. The kernel caches the list until the inode's attributes are invalidated, whatever
+    /// their lifetime. False: the list may be outdated by now, and must be read again.
     pub(crate) fn record_list(&self, start: Moment, thread: u32, ino: u64) -> bool {
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return self.begin() == start };
+        let Some(inode) = shard.get_mut(&ino) else {
+            return self.begin() == start;
+        };
         inode.processed(thread);
         let current = inode.revoked <= start.0;
         inode.attributes |= current;
@@ -736,11 +893,14 @@ impl KernelCache {
         }
     }
 
-    /// Whether the kernel may keep its pages when a thread opens a file with data of this version. If not, the kernel drops them.
-    /// Other programs that have the file open may read them until then, so they still count as cached.
+    /// Whether the kernel may keep its pages when a thread opens a file with data of this version.
+    /// If not, the kernel drops them. Other programs that have the file open may read them until
+    /// then, so they still count as cached.
     pub(crate) fn keeps_pages(&self, ino: u64, thread: u32, version: u64) -> bool {
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.get_mut(&ino) else { return false };
+        let Some(inode) = shard.get_mut(&ino) else {
+            return false;
+        };
         inode.processed(thread);
         !inode.has_other_pages(version)
     }
@@ -756,14 +916,22 @@ impl KernelCache {
 
     /// The attributes that an inode had when it was removed, for a process that still holds it.
     pub(crate) fn last_attributes(&self, ino: u64) -> Option<Attributes> {
-        self.shard(ino).lock().get(&ino)?.rest.as_ref()?.last_attributes.as_deref().copied()
+        self.shard(ino)
+            .lock()
+            .get(&ino)?
+            .rest
+            .as_ref()?
+            .last_attributes
+            .as_deref()
+            .copied()
     }
 
     /// Subtracts the look-ups of an inode that the kernel has forgotten.
     pub(crate) fn forget(&self, ino: u64, lookups: u64) {
         self.take_back(ino, lookups);
         if let Some(inode) = self.shard(ino).lock().get_mut(&ino) {
-            // Replies in flight may look the inode up again, perhaps with older attributes than it had.
+            // Replies in flight may look the inode up again, perhaps with older attributes than it
+            // had.
             inode.set_confirmed(None);
             inode.settled = false;
         }
@@ -772,9 +940,13 @@ impl KernelCache {
     /// Rolls back look-ups whose reply was never sent.
     pub(crate) fn take_back(&self, ino: u64, lookups: u64) {
         let (mut names, mut shard) = (self.names(), self.shard(ino).lock());
-        let Some(inode) = shard.get_mut(&ino) else { return };
+        let Some(inode) = shard.get_mut(&ino) else {
+            return;
+        };
         if inode.lookups != u32::MAX {
-            inode.lookups = inode.lookups.saturating_sub(u32::try_from(lookups).unwrap_or(u32::MAX));
+            inode.lookups = inode
+                .lookups
+                .saturating_sub(u32::try_from(lookups).unwrap_or(u32::MAX));
         }
         if inode.lookups > 0 {
             return self.note(ino, inode);
@@ -788,21 +960,41 @@ impl KernelCache {
 
     /// The generation that the kernel has cached for an inode.
     pub(crate) fn generation(&self, ino: u64) -> Option<u64> {
-        self.shard(ino).lock().get(&ino).map(|inode| inode.generation)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .map(|inode| inode.generation)
     }
 
     /// The name under which the kernel last received an inode.
     pub(crate) fn name_of(&self, ino: u64) -> Option<Found> {
-        self.shard(ino).lock().get(&ino).map(|inode| inode.found).filter(|found| *found != Found::default())
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .map(|inode| inode.found)
+            .filter(|found| *found != Found::default())
     }
 
-    /// All inodes that the kernel last found in one of these directories. Scans every inode in the table.
+    /// All inodes that the kernel last found in one of these directories. Scans every inode in the
+    /// table.
     pub(crate) fn found_in(&self, directories: &[u64]) -> Vec<u64> {
-        let directories: HashSet<u32> = directories.iter().map(|node| Found::new(*node, b"").directory()).collect();
-        let is_in = |inode: &Inode| inode.found != Found::default() && directories.contains(&inode.found.directory());
+        let directories: HashSet<u32> = directories
+            .iter()
+            .map(|node| Found::new(*node, b"").directory())
+            .collect();
+        let is_in = |inode: &Inode| {
+            inode.found != Found::default() && directories.contains(&inode.found.directory())
+        };
         let mut found = Vec::new();
         for shard in &self.shards {
-            found.extend(shard.lock().inodes.iter().filter(|(_, inode)| is_in(inode)).map(|(node, _)| *node));
+            found.extend(
+                shard
+                    .lock()
+                    .inodes
+                    .iter()
+                    .filter(|(_, inode)| is_in(inode))
+                    .map(|(node, _)| *node),
+            );
         }
         found
     }
@@ -814,13 +1006,17 @@ impl KernelCache {
         }
     }
 
-    /// Whether the kernel may check permissions for an inode without asking us first, and so against the owner that it has
-    /// cached. This can happen if the inode is open, or if a name that leads to it is cached or may be in flight. It can also
-    /// happen with a directory, since a process may be in it.
+    /// Whether the kernel may check permissions for an inode without asking us first, and so
+    /// against the owner that it has cached. This can happen if the inode is open, or if a name
+    /// that leads to it is cached or may be in flight. It can also happen with a directory, since a
+    /// process may be in it.
     pub(crate) fn is_within_reach(&self, ino: u64, is_open: bool) -> bool {
         let is_cached = self.names().lead_to(ino);
         self.shard(ino).lock().get(&ino).is_some_and(|inode| {
-            let is_named = is_cached || self.elapsed(inode.found_at).is_some_and(|time| time < LATE + STAMP);
+            let is_named = is_cached
+                || self
+                    .elapsed(inode.found_at)
+                    .is_some_and(|time| time < LATE + STAMP);
             let is_sought = self.asking.load(Ordering::SeqCst) > 0;
             is_open || is_named || is_sought || !inode.is_file
         })
@@ -831,21 +1027,29 @@ impl KernelCache {
         self.shard(ino).lock().inodes.contains_key(&ino)
     }
 
-    /// Records the revocation of an inode's token. Returns what to invalidate before this is acknowledged.
+    /// Records the revocation of an inode's token. Returns what to invalidate before this is
+    /// acknowledged.
     pub(crate) fn revoke(&self, ino: u64) -> Forgotten {
         let mut names = self.names();
         let number = self.next_moment();
         names.revoke(Instant::now(), ino);
-        self.shard(ino).lock().revoking(ino, number).map(|inode| inode.revoke(number)).unwrap_or_default()
+        self.shard(ino)
+            .lock()
+            .revoking(ino, number)
+            .map(|inode| inode.revoke(number))
+            .unwrap_or_default()
     }
 
-    /// Records that another node may read an inode. Returns whether its attributes must be invalidated.
+    /// Records that another node may read an inode. Returns whether its attributes must be
+    /// invalidated.
     pub(crate) fn share(&self, ino: u64) -> bool {
         let mut names = self.names();
         let number = self.next_moment();
         let has_shut = names.share(Instant::now(), ino);
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.revoking(ino, number) else { return false };
+        let Some(inode) = shard.revoking(ino, number) else {
+            return false;
+        };
         inode.is_private = false;
         if has_shut {
             inode.revoked = number;
@@ -855,14 +1059,20 @@ impl KernelCache {
 
     /// Whether no other kernel can know an inode.
     pub(crate) fn is_private(&self, ino: u64) -> bool {
-        self.shard(ino).lock().get(&ino).is_some_and(|inode| inode.is_private)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .is_some_and(|inode| inode.is_private)
     }
 
-    /// Attributes of an inode changed on this node, and no reply carries them. Returns what to invalidate.
+    /// Attributes of an inode changed on this node, and no reply carries them. Returns what to
+    /// invalidate.
     pub(crate) fn changed(&self, ino: u64) -> Forgotten {
         let number = self.next_moment();
         let mut shard = self.shard(ino).lock();
-        let Some(inode) = shard.revoking(ino, number) else { return Forgotten::default() };
+        let Some(inode) = shard.revoking(ino, number) else {
+            return Forgotten::default();
+        };
         // Replies that are in flight may be older.
         inode.revoked = number;
         let attributes = take(&mut inode.attributes);
@@ -875,12 +1085,15 @@ impl KernelCache {
         }
     }
 
-    /// Call this before a thread that has changed a directory gets its reply. The kernel then refreshes what it has cached, but
-    /// other threads may process older replies after that. Returns whether the attributes must be invalidated for this reason.
+    /// Call this before a thread that has changed a directory gets its reply. The kernel then
+    /// refreshes what it has cached, but other threads may process older replies after that.
+    /// Returns whether the attributes must be invalidated for this reason.
     pub(crate) fn overtake(&self, directory: u64, thread: u32) -> bool {
         let number = self.next_moment();
         let mut shard = self.shard(directory).lock();
-        let Some(inode) = shard.get_mut(&directory) else { return false };
+        let Some(inode) = shard.get_mut(&directory) else {
+            return false;
+        };
         // Replies that are in flight may be older.
         inode.revoked = number;
         let by_others = inode.sent != 0 && inode.sent != thread;
@@ -888,15 +1101,26 @@ impl KernelCache {
         by_others && take(&mut inode.attributes)
     }
 
-    /// Whether to purge an inode's pages now for mappings, if this was its last revocation. If programs keep asking about the
-    /// inode, it needs no purge, and a purge would disturb them.
-    pub(crate) fn refresh(&self, ino: u64, revocation: Revocation, is_quiet: impl FnOnce() -> bool) -> Refresh {
+    /// Whether to purge an inode's pages now for mappings, if this was its last revocation. If
+    /// programs keep asking about the inode, it needs no purge, and a purge would disturb them.
+    pub(crate) fn refresh(
+        &self,
+        ino: u64,
+        revocation: Revocation,
+        is_quiet: impl FnOnce() -> bool,
+    ) -> Refresh {
         let mut shard = self.shard(ino).lock();
         let wanted = |i: &&mut Inode| i.revoked == revocation.0 && i.has_pages && !i.settled;
-        let Some(inode) = shard.get_mut(&ino).filter(wanted) else { return Refresh::Needless };
-        let asked = self.elapsed(inode.asked_at).map_or(Duration::ZERO, |time| ASKS_AGAIN.saturating_sub(time));
+        let Some(inode) = shard.get_mut(&ino).filter(wanted) else {
+            return Refresh::Needless;
+        };
+        let asked = self
+            .elapsed(inode.asked_at)
+            .map_or(Duration::ZERO, |time| ASKS_AGAIN.saturating_sub(time));
         match asked {
-            Duration::ZERO if self.asking.load(Ordering::SeqCst) > 0 || !is_quiet() => Refresh::Later(BUSY),
+            Duration::ZERO if self.asking.load(Ordering::SeqCst) > 0 || !is_quiet() => {
+                Refresh::Later(BUSY)
+            }
             Duration::ZERO => {
                 Self::begin_purge(inode);
                 Refresh::Now
@@ -905,8 +1129,8 @@ impl KernelCache {
         }
     }
 
-    /// Records the loss of all tokens. Calls `act` for every inode of which the kernel may have something cached. No name barrier
-    /// opens before the last call has returned.
+    /// Records the loss of all tokens. Calls `act` for every inode of which the kernel may have
+    /// something cached. No name barrier opens before the last call has returned.
     pub(crate) fn revoke_all(&self, mut act: impl FnMut(u64, Forgotten)) {
         let mut names = self.names();
         let number = self.next_moment();
@@ -916,13 +1140,15 @@ impl KernelCache {
             shard.revoked = number;
             for (ino, inode) in &mut shard.inodes {
                 let forgotten = inode.revoke(number);
-                // This node may have lost changes of its own, and other nodes now give the same versions to other data.
+                // This node may have lost changes of its own, and other nodes now give the same
+                // versions to other data.
                 inode.set_confirmed(None);
                 inode.pages = 0;
                 some.extend((forgotten.attributes || forgotten.pages).then_some((*ino, forgotten)));
             }
             drop(shard);
-            some.into_iter().for_each(|(ino, forgotten)| act(ino, forgotten));
+            some.into_iter()
+                .for_each(|(ino, forgotten)| act(ino, forgotten));
         }
     }
 }

@@ -14,7 +14,10 @@ impl Found {
     pub(crate) fn new(directory: u64, name: &[u8]) -> Self {
         let fold = |hash: u64| (hash ^ hash >> 32) as u32;
         let hasher = FixedState::default();
-        Found { directory: fold(hasher.hash_one(directory)), name: fold(hasher.hash_one(name)) }
+        Found {
+            directory: fold(hasher.hash_one(directory)),
+            name: fold(hasher.hash_one(name)),
+        }
     }
 
     /// The hash of the name's directory.

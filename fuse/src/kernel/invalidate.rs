@@ -1,18 +1,22 @@
 //! Invalidates what the kernel has cached.
 //!
-//! There are two kinds of notification. An invalidation of attributes never waits for a lock in the kernel. It is sent at once
-//! wherever this node gives up a token, before that is acknowledged. A purge of pages waits for page locks. The kernel holds
-//! those during READ and WRITE requests, which may in turn wait for a token. So separate threads purge, and only requests that
-//! hold no page lock (GETATTR, for example) ever wait for them. Notifications about names have threads of their own (`notifier`).
+//! There are two kinds of notification. An invalidation of attributes never waits for a lock in the
+//! kernel. It is sent at once wherever this node gives up a token, before that is acknowledged. A
+//! purge of pages waits for page locks. The kernel holds those during READ and WRITE requests,
+//! which may in turn wait for a token. So separate threads purge, and only requests that hold no
+//! page lock (GETATTR, for example) ever wait for them. Notifications about names have threads of
+//! their own (`notifier`).
 //!
-//! A purge makes the kernel drop replies in flight, even the reply to the GETATTR that triggered it. So the kernel must first
-//! have the attributes that this GETATTR will return. One of our threads asks for them through the mount until it finds them in
-//! the kernel's cache (`probe`). After that, the kernel may drop the other replies.
+//! A purge makes the kernel drop replies in flight, even the reply to the GETATTR that triggered
+//! it. So the kernel must first have the attributes that this GETATTR will return. One of our
+//! threads asks for them through the mount until it finds them in the kernel's cache (`probe`).
+//! After that, the kernel may drop the other replies.
 //!
 //! Invariants:
-//! - No thread that serves requests or gives up tokens purges pages or asks the kernel. The threads that do so can be killed
-//!   (`own_fds`).
-//! - Queues are bounded. A request that needs a purge waits for space without blocking a thread. An optional purge is dropped.
+//! - No thread that serves requests or gives up tokens purges pages or asks the kernel. The threads
+//!   that do so can be killed (`own_fds`).
+//! - Queues are bounded. A request that needs a purge waits for space without blocking a thread. An
+//!   optional purge is dropped.
 //!
 //! Excludes: what must be invalidated, and when (`cached`).
 
@@ -38,30 +42,39 @@ use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot};
 
 /// Maximum number of queued jobs per thread, and of delayed calls of `refresh`.
 const QUEUE_MAX: usize = 1024;
-/// Threads for purges that replies wait for. Each serves a part of the inodes, so that one can wait for a token without delaying
-/// the others.
+/// Threads for purges that replies wait for. Each serves a part of the inodes, so that one can wait
+/// for a token without delaying the others.
 const LANES: usize = 16;
-/// Maximum number of consecutive probes for the current attributes. The kernel drops all replies while a thread sets the file's
-/// size. If other nodes change the file as well, each attempt costs its token.
+/// Maximum number of consecutive probes for the current attributes. The kernel drops all replies
+/// while a thread sets the file's size. If other nodes change the file as well, each attempt costs
+/// its token.
 const ASKED_MAX: usize = 3;
-/// The pause between two such rounds, in which other inodes have their turn. Nothing signals that the kernel has set a size.
+/// The pause between two such rounds, in which other inodes have their turn. Nothing signals that
+/// the kernel has set a size.
 const ASK_AGAIN: Duration = Duration::from_millis(1);
-/// After this many rounds the size alone is enough, and we accept that a thread that has not run yet may still undo it.
+/// After this many rounds the size alone is enough, and we accept that a thread that has not run
+/// yet may still undo it.
 const PATIENT_MAX: usize = 3;
-/// After this many rounds a larger size is enough while the file is being changed: it may come from a write that has just ended.
-/// Earlier, it is more likely a size that another node has reduced.
+/// After this many rounds a larger size is enough while the file is being changed: it may come from
+/// a write that has just ended. Earlier, it is more likely a size that another node has reduced.
 const EQUAL_MAX: usize = 100;
-/// After this many rounds `stat` gets its reply in any case. While a call allocates or truncates a large file, the kernel drops
-/// all replies, but `stat` shows the reply itself. (`open` keeps waiting, because the kernel checks the mode that it has cached.)
-/// On Linux 7.3, `stat` may show the cached size instead (see `probe`).
+/// After this many rounds `stat` gets its reply in any case. While a call allocates or truncates a
+/// large file, the kernel drops all replies, but `stat` shows the reply itself. (`open` keeps
+/// waiting, because the kernel checks the mode that it has cached.) On Linux 7.3, `stat` may show
+/// the cached size instead (see `probe`).
 const SHOWN_AFTER: usize = 150;
-/// After this many rounds we give up, unless the file's data is being changed, which can take as long as getting a token.
+/// After this many rounds we give up, unless the file's data is being changed, which can take as
+/// long as getting a token.
 const ROWS_MAX: usize = 1000;
 
-/// The kernel may still be about to process a reply that was sent just before a revocation. So the invalidation is repeated after
-/// these delays, in milliseconds. They exceed any scheduling delay on a healthy machine.
-const AGAIN_MS: [u64; 14] = [1, 2, 5, 10, 20, 50, 100, 300, 500, 1000, 2000, 4000, 8000, 16000];
-/// How long a node should wait before it gives up a token: until the first few of these delays have passed.
+/// The kernel may still be about to process a reply that was sent just before a revocation. So the
+/// invalidation is repeated after these delays, in milliseconds. They exceed any scheduling delay
+/// on a healthy machine.
+const AGAIN_MS: [u64; 14] = [
+    1, 2, 5, 10, 20, 50, 100, 300, 500, 1000, 2000, 4000, 8000, 16000,
+];
+/// How long a node should wait before it gives up a token: until the first few of these delays have
+/// passed.
 const AGAIN_SOON: Duration = Duration::from_millis(10);
 
 /// How long after a revocation old pages are purged, if no program has asked about them.
@@ -74,7 +87,8 @@ const FUSE_NOTIFY_PRUNE: i32 = 9;
 /// Maximum number of inodes in one notification.
 const PRUNED_MAX: usize = 256;
 
-/// The mount's own descriptor of /dev/fuse, for notifications that `fuser` does not know or whose result it hides.
+/// The mount's own descriptor of /dev/fuse, for notifications that `fuser` does not know or whose
+/// result it hides.
 #[derive(Debug)]
 pub(crate) struct Device(File);
 
@@ -115,12 +129,23 @@ impl Device {
         (&self.0).write(&message).map(|_| ())
     }
 
-    /// Drops a name, or only lets it expire, so that it keeps its path and its mounts. Waits for the directory's lock. Returns
-    /// whether the kernel has the name.
-    pub(crate) fn forget_name(&self, directory: u64, name: &[u8], expire_only: bool) -> io::Result<bool> {
-        // `struct fuse_notify_inval_entry_out`: the directory, the name's length and the flags; then the name.
+    /// Drops a name, or only lets it expire, so that it keeps its path and its mounts. Waits for
+    /// the directory's lock. Returns whether the kernel has the name.
+    pub(crate) fn forget_name(
+        &self,
+        directory: u64,
+        name: &[u8],
+        expire_only: bool,
+    ) -> io::Result<bool> {
+        // `struct fuse_notify_inval_entry_out`: the directory, the name's length and the flags;
+        // then the name.
         let head = [name.len() as u32, u32::from(expire_only)].map(u32::to_ne_bytes);
-        has_inode(self.reply(0, FUSE_NOTIFY_INVAL_ENTRY, &[directory], &[head.as_flattened(), name, &[0]].concat()))
+        has_inode(self.reply(
+            0,
+            FUSE_NOTIFY_INVAL_ENTRY,
+            &[directory],
+            &[head.as_flattened(), name, &[0]].concat(),
+        ))
     }
 
     /// Whether the kernel knows the notification of `forget_unused`, as Linux does from 6.18 on.
@@ -128,7 +153,8 @@ impl Device {
         self.send(FUSE_NOTIFY_PRUNE, &[0, 0]).is_ok()
     }
 
-    /// Makes the kernel ask for the attributes again. Never waits. Returns whether the kernel has the inode.
+    /// Makes the kernel ask for the attributes again. Never waits. Returns whether the kernel has
+    /// the inode.
     pub(crate) fn forget_attributes(&self, ino: u64) -> io::Result<bool> {
         has_inode(self.send(FUSE_NOTIFY_INVAL_INODE, &[ino, -1i64 as u64, 0]))
     }
@@ -145,22 +171,34 @@ impl Device {
     /// Whether requests wait in the kernel's queue, or arrive within this time.
     pub(crate) fn has_requests_within(&self, time: Duration) -> bool {
         let time = PollTimeout::try_from(time).unwrap_or(PollTimeout::MAX);
-        poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], time).is_ok_and(|ready| ready > 0)
+        poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], time)
+            .is_ok_and(|ready| ready > 0)
     }
 
-    /// Makes the kernel forget inodes, if no program uses them or anything in them. Never waits. Returns whether the kernel still
-    /// has the first one, and false if it does not know this notification (before Linux 6.18).
+    /// Makes the kernel forget inodes, if no program uses them or anything in them. Never waits.
+    /// Returns whether the kernel still has the first one, and false if it does not know this
+    /// notification (before Linux 6.18).
     pub(crate) fn forget_unused(&self, inodes: &[u64]) -> bool {
         for some in inodes.chunks(PRUNED_MAX) {
-            // `struct fuse_notify_prune_out`: the number of inodes, and unused space; then the inodes.
+            // `struct fuse_notify_prune_out`: the number of inodes, and unused space; then the
+            // inodes.
             let count = some.len() as u64;
-            let head = [if cfg!(target_endian = "big") { count << 32 } else { count }, 0];
+            let head = [
+                if cfg!(target_endian = "big") {
+                    count << 32
+                } else {
+                    count
+                },
+                0,
+            ];
             if let Err(error) = self.send(FUSE_NOTIFY_PRUNE, &[&head, some].concat()) {
                 tracing::debug!(%error, "cannot evict inodes from the kernel's cache");
                 return false;
             }
         }
-        inodes.first().is_some_and(|first| self.forget_attributes(*first).unwrap_or(false))
+        inodes
+            .first()
+            .is_some_and(|first| self.forget_attributes(*first).unwrap_or(false))
     }
 
     /// Drops all pages (and the attributes). Waits for requests that hold pages.
@@ -196,8 +234,8 @@ struct Renewal {
 enum Job {
     /// Give the kernel a version and purge older pages. Returns whether it has that version.
     Renew(Renewal, oneshot::Sender<Result<bool, ProbeError>>),
-    /// Refresh the kernel's attributes of an inode. Returns whether it has them. With the flag set, late replies must not be able
-    /// to undo that.
+    /// Refresh the kernel's attributes of an inode. Returns whether it has them. With the flag set,
+    /// late replies must not be able to undo that.
     Look(u64, bool, oneshot::Sender<Result<bool, ProbeError>>),
     /// Make the kernel give up this generation of an inode.
     Retire(u64, u64, oneshot::Sender<()>),
@@ -250,38 +288,59 @@ impl Invalidator {
         let mut lane = |name: &str, number: Option<usize>| {
             let (sender, jobs) = mpsc::channel(QUEUE_MAX);
             let (ready, started) = std::sync::mpsc::channel();
-            let (fd, cache, probe, threads) = (device.0.as_raw_fd(), cache.clone(), probe.clone(), threads.clone());
+            let (fd, cache, probe, threads) = (
+                device.0.as_raw_fd(),
+                cache.clone(),
+                probe.clone(),
+                threads.clone(),
+            );
             let quiescer = quiescer.clone();
-            lanes.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-                let thread = gettid().as_raw() as u32;
-                if let Some(number) = number {
-                    threads[number].store(thread, Ordering::SeqCst);
-                }
-                match use_own_fds(fd) {
-                    Ok(own) => {
-                        let _ = ready.send(Ok(()));
-                        Lane { device: Device::new(own), cache, probe, thread, root }.run(jobs, &quiescer);
-                    }
-                    Err(error) => _ = ready.send(Err(error)),
-                }
-            })?);
+            lanes.push(
+                std::thread::Builder::new()
+                    .name(name.to_owned())
+                    .spawn(move || {
+                        let thread = gettid().as_raw() as u32;
+                        if let Some(number) = number {
+                            threads[number].store(thread, Ordering::SeqCst);
+                        }
+                        match use_own_fds(fd) {
+                            Ok(own) => {
+                                let _ = ready.send(Ok(()));
+                                Lane {
+                                    device: Device::new(own),
+                                    cache,
+                                    probe,
+                                    thread,
+                                    root,
+                                }
+                                .run(jobs, &quiescer);
+                            }
+                            Err(error) => _ = ready.send(Err(error)),
+                        }
+                    })?,
+            );
             // The thread needs the descriptor until then.
             started.recv().map_err(io::Error::other)?.map_err(|error| {
-                let what = "no thread can ask the kernel (the daemon itself must be able to open /dev/fuse)";
+                let what = "no thread can ask the kernel (the daemon itself must be able to open \
+                            /dev/fuse)";
                 io::Error::new(error.kind(), format!("{what}: {error}"))
             })?;
             Ok::<_, io::Error>(sender)
         };
-        let urgent = (0..LANES).map(|n| lane(&format!("pulsar-purge-{n}"), Some(n))).collect::<io::Result<_>>()?;
+        let urgent = (0..LANES)
+            .map(|n| lane(&format!("pulsar-purge-{n}"), Some(n)))
+            .collect::<io::Result<_>>()?;
         let casual = lane("pulsar-refresh", None)?;
-        // The cache owns the descriptor of the mount state, which no lane can close. So its last owner must use the process's
-        // table.
+        // The cache owns the descriptor of the mount state, which no lane can close. So its last
+        // owner must use the process's table.
         let (kept, (cache_user, users_gone)) = (cache.clone(), std::sync::mpsc::channel());
-        std::thread::Builder::new().name("pulsar-lanes".to_owned()).spawn(move || {
-            lanes.into_iter().for_each(|lane| _ = lane.join());
-            let _ = users_gone.recv();
-            drop(kept);
-        })?;
+        std::thread::Builder::new()
+            .name("pulsar-lanes".to_owned())
+            .spawn(move || {
+                lanes.into_iter().for_each(|lane| _ = lane.join());
+                let _ = users_gone.recv();
+                drop(kept);
+            })?;
         let refreshes = Arc::new(Semaphore::new(QUEUE_MAX));
         let (recognises, greeted) = (AtomicBool::new(false), OnceCell::new());
         Ok(Invalidator {
@@ -311,7 +370,10 @@ impl Invalidator {
 
     /// Whether a request comes from one of our own threads.
     pub(crate) fn recognise(&self, thread: u32) -> bool {
-        let is_ours = self.threads.iter().any(|t| t.load(Ordering::SeqCst) == thread);
+        let is_ours = self
+            .threads
+            .iter()
+            .any(|t| t.load(Ordering::SeqCst) == thread);
         if is_ours && !self.recognises.load(Ordering::Relaxed) {
             self.recognises.store(true, Ordering::SeqCst);
         }
@@ -323,9 +385,9 @@ impl Invalidator {
         self.probe.note_reply(thread, reply);
     }
 
-    /// Whether requests of our own threads are recognised. They are not if the kernel uses different thread ids than this process
-    /// sees. Such a request could then wait for itself. So before anything waits for these threads, they ask for the root, which
-    /// is never doubtful.
+    /// Whether requests of our own threads are recognised. They are not if the kernel uses
+    /// different thread ids than this process sees. Such a request could then wait for itself. So
+    /// before anything waits for these threads, they ask for the root, which is never doubtful.
     async fn can_recognise(&self) -> Result<(), ProbeError> {
         // Later callers wait for the first one's result. If it fails, the next one tries again.
         let greet = || async {
@@ -333,14 +395,21 @@ impl Invalidator {
             if self.urgent[0].send(Job::Greet(done)).await.is_ok() {
                 wait.await.unwrap_or(Err(ProbeError::Now))?;
             }
-            self.recognises.load(Ordering::SeqCst).then_some(()).ok_or(ProbeError::Ever)
+            self.recognises
+                .load(Ordering::SeqCst)
+                .then_some(())
+                .ok_or(ProbeError::Ever)
         };
         self.greeted.get_or_try_init(greet).await.copied()
     }
 
-    /// Invalidates attributes at once. `looked_up`: whether the kernel got the inode and has not forgotten it. Returns how long
-    /// to wait before anything relies on this.
-    pub(crate) fn forget_attributes(&self, ino: u64, looked_up: impl Fn() -> bool + Send + 'static) -> Duration {
+    /// Invalidates attributes at once. `looked_up`: whether the kernel got the inode and has not
+    /// forgotten it. Returns how long to wait before anything relies on this.
+    pub(crate) fn forget_attributes(
+        &self,
+        ino: u64,
+        looked_up: impl Fn() -> bool + Send + 'static,
+    ) -> Duration {
         match self.device.forget_attributes(ino) {
             // The kernel got the inode in a reply, but has not instantiated it yet.
             Ok(false) if looked_up() => {
@@ -361,16 +430,27 @@ impl Invalidator {
         Duration::ZERO
     }
 
-    /// Refreshes the kernel's attributes of a file to this version or a newer one, purges older pages, and waits until that is
-    /// done. The kernel may then drop the reply to an earlier GETATTR, which is harmless. `again`: ask even if the kernel has
-    /// this version, because other attributes may have changed. A `read()` needs only the size.
+    /// Refreshes the kernel's attributes of a file to this version or a newer one, purges older
+    /// pages, and waits until that is done. The kernel may then drop the reply to an earlier
+    /// GETATTR, which is harmless. `again`: ask even if the kernel has this version, because other
+    /// attributes may have changed. A `read()` needs only the size.
     ///
     /// # Errors
-    /// The kernel cannot be asked. If it never can be, we assume from now on that it has this version: the reply must make that
-    /// true.
-    pub(crate) async fn renew(&self, ino: u64, sent: Data, again: bool, for_read: bool, thread: u32) -> Result<(), ProbeError> {
+    /// The kernel cannot be asked. If it never can be, we assume from now on that it has this
+    /// version: the reply must make that true.
+    pub(crate) async fn renew(
+        &self,
+        ino: u64,
+        sent: Data,
+        again: bool,
+        for_read: bool,
+        thread: u32,
+    ) -> Result<(), ProbeError> {
         let renewed = match self.can_recognise().await {
-            Ok(()) => self.ask_until_confirmed(ino, sent, again, for_read, thread).await,
+            Ok(()) => {
+                self.ask_until_confirmed(ino, sent, again, for_read, thread)
+                    .await
+            }
             unseen => unseen,
         };
         if renewed == Err(ProbeError::Ever) {
@@ -379,14 +459,19 @@ impl Invalidator {
         renewed
     }
 
-    /// Refreshes the kernel's attributes of an inode, because it checks permissions against the owner that it has cached.
+    /// Refreshes the kernel's attributes of an inode, because it checks permissions against the
+    /// owner that it has cached.
     pub(crate) async fn look(&self, ino: u64) {
         let looked = async {
             self.can_recognise().await?;
             for row in 0..ROWS_MAX {
                 let (done, wait) = oneshot::channel();
                 let patient = row < PATIENT_MAX;
-                if self.urgent[spread(ino, LANES)].send(Job::Look(ino, patient, done)).await.is_err() {
+                if self.urgent[spread(ino, LANES)]
+                    .send(Job::Look(ino, patient, done))
+                    .await
+                    .is_err()
+                {
                     break;
                 }
                 if wait.await.unwrap_or(Err(ProbeError::Now))? {
@@ -397,28 +482,46 @@ impl Invalidator {
             Err(ProbeError::Now)
         };
         if let Err(unseen) = looked.await {
-            // The inode is gone, or the mount is, or a call that allocates or truncates the file takes seconds.
-            tracing::debug!(ino, ?unseen, "cannot refresh an inode's owner in the kernel's cache");
+            // The inode is gone, or the mount is, or a call that allocates or truncates the file
+            // takes seconds.
+            tracing::debug!(
+                ino,
+                ?unseen,
+                "cannot refresh an inode's owner in the kernel's cache"
+            );
         }
     }
 
     /// Makes the kernel give up a generation of an inode, if it has the inode and can be asked.
     pub(crate) async fn retire(&self, ino: u64, generation: u64) {
-        if !self.device.forget_attributes(ino).unwrap_or(false) || self.can_recognise().await.is_err() {
+        if !self.device.forget_attributes(ino).unwrap_or(false)
+            || self.can_recognise().await.is_err()
+        {
             return;
         }
         let (done, wait) = oneshot::channel();
-        if self.urgent[spread(ino, LANES)].send(Job::Retire(ino, generation, done)).await.is_ok() {
+        if self.urgent[spread(ino, LANES)]
+            .send(Job::Retire(ino, generation, done))
+            .await
+            .is_ok()
+        {
             let _ = wait.await;
         }
     }
 
-    /// Makes the kernel write back the mapped pages of these inodes. Unlike `syncfs`, this needs no path into the mount.
+    /// Makes the kernel write back the mapped pages of these inodes. Unlike `syncfs`, this needs no
+    /// path into the mount.
     pub(crate) async fn launder(&self, inodes: Vec<u64>) {
         let mut waits = Vec::new();
         for ino in inodes {
             let (done, wait) = oneshot::channel();
-            waits.extend(self.urgent[spread(ino, LANES)].send(Job::Launder(ino, done)).await.is_ok().then_some(wait));
+            waits.extend(
+                self.urgent[spread(ino, LANES)]
+                    .send(Job::Launder(ino, done))
+                    .await
+                    .is_ok()
+                    .then_some(wait),
+            );
         }
         for wait in waits {
             let _ = wait.await;
@@ -448,19 +551,36 @@ impl Invalidator {
         for row in 0.. {
             let (done, wait) = oneshot::channel();
             let patient = row < PATIENT_MAX;
-            let renewal = Renewal { ino, sent, again, whole: patient && !for_read, patient, equal: row < EQUAL_MAX };
+            let renewal = Renewal {
+                ino,
+                sent,
+                again,
+                whole: patient && !for_read,
+                patient,
+                equal: row < EQUAL_MAX,
+            };
             if lane.send(Job::Renew(renewal, done)).await.is_err() {
                 break;
             }
             if wait.await.unwrap_or(Err(ProbeError::Now))? {
                 break;
             }
-            if row >= SHOWN_AFTER && !for_read && row % SHOWN_AFTER == 0 && Thread(thread).stats().await {
-                tracing::debug!(ino, "a change to a file is slow; readers of its attributes stop waiting");
+            if row >= SHOWN_AFTER
+                && !for_read
+                && row % SHOWN_AFTER == 0
+                && Thread(thread).stats().await
+            {
+                tracing::debug!(
+                    ino,
+                    "a change to a file is slow; readers of its attributes stop waiting"
+                );
                 return Err(ProbeError::Now);
             }
             if row >= ROWS_MAX && !self.cache.is_changing(ino) {
-                tracing::debug!(ino, "the kernel did not cache the attributes that it requested");
+                tracing::debug!(
+                    ino,
+                    "the kernel did not cache the attributes that it requested"
+                );
                 return Err(ProbeError::Now);
             }
             tokio::time::sleep(ASK_AGAIN).await;
@@ -468,11 +588,12 @@ impl Invalidator {
         Ok(())
     }
 
-    /// Purges the pages of revoked inodes soon, for memory mappings, unless there is too much to do.
+    /// Purges the pages of revoked inodes soon, for memory mappings, unless there is too much to
+    /// do.
     ///
-    /// A purge also invalidates attributes, and so makes the kernel drop replies that are in flight (see `cached`). So it is done
-    /// only if no reply has purged the pages after a while. It also waits until no request is pending, here or in the kernel's
-    /// queue.
+    /// A purge also invalidates attributes, and so makes the kernel drop replies that are in flight
+    /// (see `cached`). So it is done only if no reply has purged the pages after a while. It also
+    /// waits until no request is pending, here or in the kernel's queue.
     pub(crate) fn refresh(&self, ino: u64, revocation: Revocation) {
         if let Ok(permit) = self.refreshes.clone().try_acquire_owned() {
             self.refresh_with(vec![(ino, revocation)], Some(permit));
@@ -484,7 +605,11 @@ impl Invalidator {
         self.refresh_with(inodes, None);
     }
 
-    fn refresh_with(&self, mut inodes: Vec<(u64, Revocation)>, permit: Option<tokio::sync::OwnedSemaphorePermit>) {
+    fn refresh_with(
+        &self,
+        mut inodes: Vec<(u64, Revocation)>,
+        permit: Option<tokio::sync::OwnedSemaphorePermit>,
+    ) {
         let casual = self.casual.clone();
         self.runtime.spawn(async move {
             let _permit = permit;
@@ -492,7 +617,11 @@ impl Invalidator {
             while let Some((ino, revocation)) = inodes.last() {
                 let (answer, wait) = oneshot::channel();
                 // The thread that purges decides this, just before it does so.
-                if casual.send(Job::Refresh(*ino, *revocation, answer)).await.is_err() {
+                if casual
+                    .send(Job::Refresh(*ino, *revocation, answer))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
                 match wait.await {
@@ -543,12 +672,19 @@ impl Lane {
                 Job::Greet(done) => {
                     let _ = done.send(self.probe.ask(self.root.0, 0).map(drop));
                 }
-                // A purge could wait for the page of a request at the quiescer, in each attempt to shut it.
-                Job::Refresh(.., answer) if quiescer.is_wanted_shut.load(std::sync::atomic::Ordering::SeqCst) => {
+                // A purge could wait for the page of a request at the quiescer, in each attempt to
+                // shut it.
+                Job::Refresh(.., answer)
+                    if quiescer
+                        .is_wanted_shut
+                        .load(std::sync::atomic::Ordering::SeqCst) =>
+                {
                     let _ = answer.send(Refresh::Later(REFRESH_AFTER));
                 }
                 Job::Refresh(ino, revocation, answer) => {
-                    let what = self.cache.refresh(ino, revocation, || !self.device.has_requests_within(Duration::ZERO));
+                    let what = self.cache.refresh(ino, revocation, || {
+                        !self.device.has_requests_within(Duration::ZERO)
+                    });
                     if what == Refresh::Now {
                         self.purge(ino);
                     }
@@ -566,7 +702,11 @@ impl Lane {
 
     fn look(&self, ino: u64, patient: bool) -> Result<bool, ProbeError> {
         let is_root = ino == self.root.0;
-        let Some(generation) = self.cache.generation(ino).map(|generation| if is_root { 0 } else { generation }) else {
+        let Some(generation) = self
+            .cache
+            .generation(ino)
+            .map(|generation| if is_root { 0 } else { generation })
+        else {
             return Ok(true);
         };
         let _held = self.cache.hold(ino);
@@ -576,7 +716,8 @@ impl Lane {
                 if !patient || !self.cache.may_be_forced(ino) {
                     return Ok(true);
                 }
-                self.cache.processed_by_ended(ino, |thread| !Thread(thread).exists());
+                self.cache
+                    .processed_by_ended(ino, |thread| !Thread(thread).exists());
             }
             std::thread::yield_now();
         }
@@ -584,12 +725,21 @@ impl Lane {
     }
 
     fn ask(&self, renewal: Renewal) -> Result<bool, ProbeError> {
-        let Renewal { ino, sent, again, whole, patient, equal } = renewal;
+        let Renewal {
+            ino,
+            sent,
+            again,
+            whole,
+            patient,
+            equal,
+        } = renewal;
         let held = self.cache.hold(ino);
         for _ in 0..ASKED_MAX {
             // Another request may have triggered this in the meantime.
             let is_behind = self.cache.is_behind(ino, sent);
-            let Some(generation) = self.cache.generation(ino).filter(|_| is_behind || again) else { return Ok(true) };
+            let Some(generation) = self.cache.generation(ino).filter(|_| is_behind || again) else {
+                return Ok(true);
+            };
             let seen = self.probe.ask(ino, generation)?;
             let has_all = seen.has == seen.sent;
             let is_longer = seen.has.size > seen.sent.size && self.cache.is_changing(ino);
@@ -598,7 +748,10 @@ impl Lane {
                 if !is_behind {
                     return Ok(true);
                 }
-                match self.cache.probed(ino, self.thread, seen.sent.size, has_all, !patient) {
+                match self
+                    .cache
+                    .probed(ino, self.thread, seen.sent.size, has_all, !patient)
+                {
                     NextStep::Done => return Ok(true),
                     NextStep::Purge => {
                         // The purge may wait for a change whose reply `held` delays.
@@ -606,7 +759,9 @@ impl Lane {
                         self.purge(ino);
                         return Ok(true);
                     }
-                    NextStep::Retry => self.cache.processed_by_ended(ino, |thread| !Thread(thread).exists()),
+                    NextStep::Retry => self
+                        .cache
+                        .processed_by_ended(ino, |thread| !Thread(thread).exists()),
                 }
             }
             std::thread::yield_now();
@@ -637,13 +792,28 @@ mod tests {
         let fuse = mount_plain("test", dir.path(), &MountOptions::default()).unwrap();
         nix::mount::umount2(dir.path(), nix::mount::MntFlags::MNT_DETACH).unwrap();
         let mount_states = || {
-            let links = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
-            links.filter(|to| to.to_string_lossy().contains("pulsar-ledger")).count()
+            let links = std::fs::read_dir("/proc/self/fd")
+                .unwrap()
+                .filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
+            links
+                .filter(|to| to.to_string_lossy().contains("pulsar-ledger"))
+                .count()
         };
         let before = mount_states();
         let cache = Arc::new(KernelCache::new(Arc::new(MountState::create().unwrap())));
-        let invalidator = Invalidator::new(fuse, &cache, &Arc::default(), None, INodeNo(1), Handle::current()).unwrap();
-        let (notifier, (end, ended)) = (Notifier::new(&invalidator, Arc::default()), std::sync::mpsc::channel::<()>());
+        let invalidator = Invalidator::new(
+            fuse,
+            &cache,
+            &Arc::default(),
+            None,
+            INodeNo(1),
+            Handle::current(),
+        )
+        .unwrap();
+        let (notifier, (end, ended)) = (
+            Notifier::new(&invalidator, Arc::default()),
+            std::sync::mpsc::channel::<()>(),
+        );
         let (begin, begun) = oneshot::channel();
         tokio::select! {
             biased;
@@ -656,7 +826,10 @@ mod tests {
         drop(end);
         let began = tokio::time::Instant::now();
         while mount_states() > before {
-            assert!(began.elapsed() < Duration::from_secs(10), "the mount state stays open");
+            assert!(
+                began.elapsed() < Duration::from_secs(10),
+                "the mount state stays open"
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -1,14 +1,16 @@
 //! Finds out whether the kernel may cache that a name is missing.
 //!
-//! Some versions of Linux ignore a notification about such a name, and say that they have not found it. The kernel remembers a
-//! missing name even without a lifetime. So the first look-ups that find nothing serve as trials.
+//! Some versions of Linux ignore a notification about such a name, and say that they have not found
+//! it. The kernel remembers a missing name even without a lifetime. So the first look-ups that find
+//! nothing serve as trials.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// So many trials must pass in a row. One can do so by chance, if it meets a name that another node has just removed.
+/// So many trials must pass in a row. One can do so by chance, if it meets a name that another node
+/// has just removed.
 const PROOFS: u8 = 4;
 /// The pause between two trials begins with this time, and grows by it.
 const PAUSE: Duration = Duration::from_millis(3);
@@ -33,7 +35,10 @@ impl Trials {
         let mut last = self.last.lock();
         let is_due = last.is_none_or(|(began, pause)| began.elapsed() >= pause);
         if is_due {
-            *last = Some((Instant::now(), last.map_or(PAUSE, |(_, pause)| PAUSE_MAX.min(pause + PAUSE))));
+            *last = Some((
+                Instant::now(),
+                last.map_or(PAUSE, |(_, pause)| PAUSE_MAX.min(pause + PAUSE)),
+            ));
         }
         is_due
     }

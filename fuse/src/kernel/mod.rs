@@ -1,5 +1,5 @@
-//! Decides what the kernel may cache (`cached`, `names`), and invalidates that when this node gives up a token
-//! (`invalidate`).
+//! Decides what the kernel may cache (`cached`, `names`), and invalidates that when this node gives
+//! up a token (`invalidate`).
 
 pub(super) mod background;
 pub(super) mod cached;

@@ -1,16 +1,19 @@
 //! The names that the kernel may have cached, and the *name barriers* of their directories.
 //!
-//! The kernel checks a directory's permissions before it uses a cached name in it. So it sends GETATTR first if the directory's
-//! attributes are invalid. A revocation invalidates them and *shuts* the barrier. That request then waits until the kernel has
-//! lost the names that have changed, and the token can leave at once.
+//! The kernel checks a directory's permissions before it uses a cached name in it. So it sends
+//! GETATTR first if the directory's attributes are invalid. A revocation invalidates them and
+//! *shuts* the barrier. That request then waits until the kernel has lost the names that have
+//! changed, and the token can leave at once.
 //!
 //! Invariants:
-//! - A record lasts until the kernel has lost its name, or the name has expired. The mount state mirrors the records.
+//! - A record lasts until the kernel has lost its name, or the name has expired. The mount state
+//!   mirrors the records.
 //! - While a barrier is shut, the kernel gets no new name in its directory.
-//! - A name can change only after this node has given up its inode's token. From then on it is a *suspect*. A missing name has no
-//!   inode, and always is one.
+//! - A name can change only after this node has given up its inode's token. From then on it is a
+//!   *suspect*. A missing name has no inode, and always is one.
 //!
-//! Excludes: which replies are outdated (`cached`), and the wait at a barrier (`requests::name_barrier`).
+//! Excludes: which replies are outdated (`cached`), and the wait at a barrier
+//! (`requests::name_barrier`).
 
 use crate::outlive::mount_state::{CachedName, MountState, Slot};
 use foldhash::{HashMap, HashSet};
@@ -20,12 +23,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A thread has processed its reply after this time, even on an overloaded machine. The kernel counts a lifetime from then on, in
-/// ticks of up to 10 ms.
+/// A thread has processed its reply after this time, even on an overloaded machine. The kernel
+/// counts a lifetime from then on, in ticks of up to 10 ms.
 pub(crate) const LATE: Duration = Duration::from_millis(240);
 /// The longest lifetime that a node's lease allows.
 pub(crate) const LIFETIME_MAX: Duration = Duration::from_secs(1);
-/// After a revocation the kernel gets no new names in the directory for this long. Another node probably goes on changing it.
+/// After a revocation the kernel gets no new names in the directory for this long. Another node
+/// probably goes on changing it.
 const SHARED: Duration = Duration::from_secs(2);
 
 pub(crate) type Name = Arc<[u8]>;
@@ -39,7 +43,11 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub(crate) const MISSING: Target = Target { node: 0, generation: 0, is_directory: false };
+    pub(crate) const MISSING: Target = Target {
+        node: 0,
+        generation: 0,
+        is_directory: false,
+    };
 }
 
 /// The daemon's last answer to the kernel about a name.
@@ -57,8 +65,9 @@ pub(crate) struct Record {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Event(u64);
 
-/// A change by this mount that has made a cached name wrong. The kernel corrects the name when its thread gets the reply, and holds
-/// the directory's lock until then. Another node can see the change sooner.
+/// A change by this mount that has made a cached name wrong. The kernel corrects the name when its
+/// thread gets the reply, and holds the directory's lock until then. Another node can see the
+/// change sooner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OwnChange {
     event: Event,
@@ -103,7 +112,9 @@ impl Directory {
     }
 
     fn own_change(&self, now: Instant) -> Option<&OwnChange> {
-        self.own_change.as_ref().filter(|change| change.until.is_none_or(|until| now < until))
+        self.own_change
+            .as_ref()
+            .filter(|change| change.until.is_none_or(|until| now < until))
     }
 
     fn is_shared(&self, now: Instant) -> bool {
@@ -130,7 +141,10 @@ pub(crate) struct Names {
 
 impl Names {
     pub(crate) fn new(mount_state: Arc<MountState>) -> Names {
-        Names { mount_state, ..Names::default() }
+        Names {
+            mount_state,
+            ..Names::default()
+        }
     }
 
     fn next_event(&mut self) -> Event {
@@ -139,12 +153,16 @@ impl Names {
     }
 
     pub(crate) fn is_shut(&self, directory: u64) -> bool {
-        self.directories.get(&directory).is_some_and(Directory::is_shut)
+        self.directories
+            .get(&directory)
+            .is_some_and(Directory::is_shut)
     }
 
     /// Whether the kernel may get new names in a directory.
     pub(crate) fn admits(&self, now: Instant, directory: u64) -> bool {
-        self.directories.get(&directory).is_none_or(|directory| !directory.is_shut() && !directory.is_shared(now))
+        self.directories
+            .get(&directory)
+            .is_none_or(|directory| !directory.is_shut() && !directory.is_shared(now))
     }
 
     /// Whether the kernel may have cached a name that leads to an inode.
@@ -154,34 +172,75 @@ impl Names {
 
     /// A name besides this one by which the kernel may still find an inode.
     pub(crate) fn other(&self, node: u64, place: (u64, &[u8])) -> Option<(u64, Name)> {
-        self.places.get(&node)?.iter().find(|other| (other.0, &*other.1) != place).cloned()
+        self.places
+            .get(&node)?
+            .iter()
+            .find(|other| (other.0, &*other.1) != place)
+            .cloned()
     }
 
     pub(crate) fn get(&self, directory: u64, name: &[u8]) -> Option<Record> {
         self.directories.get(&directory)?.records.get(name).copied()
     }
 
-    /// Records a name that the kernel is about to get. `is_suspect`: its inode's token may have left already.
-    pub(crate) fn tell(&mut self, now: Instant, place: (u64, &[u8]), target: Target, lifetime: Duration, is_suspect: bool) {
+    /// Records a name that the kernel is about to get. `is_suspect`: its inode's token may have
+    /// left already.
+    pub(crate) fn tell(
+        &mut self,
+        now: Instant,
+        place: (u64, &[u8]),
+        target: Target,
+        lifetime: Duration,
+        is_suspect: bool,
+    ) {
         let mut until = now + lifetime + LATE;
-        if let Some((old, _)) = self.remove(place.0, place.1).filter(|(old, _)| old.target == target) {
+        if let Some((old, _)) = self
+            .remove(place.0, place.1)
+            .filter(|(old, _)| old.target == target)
+        {
             // The kernel may process the older reply last.
             until = until.max(old.until);
         }
-        self.insert(place, Record { target, sent: now, until, slot: None }, is_suspect);
+        self.insert(
+            place,
+            Record {
+                target,
+                sent: now,
+                until,
+                slot: None,
+            },
+            is_suspect,
+        );
     }
 
     fn insert(&mut self, (directory, name): (u64, &[u8]), record: Record, is_suspect: bool) {
-        let Target { node, is_directory, .. } = record.target;
-        let slot = self.mount_state.note_name(&CachedName { directory, name: name.into(), node, is_directory });
-        let (name, within) = (Name::from(name), self.directories.entry(directory).or_default());
+        let Target {
+            node, is_directory, ..
+        } = record.target;
+        let slot = self.mount_state.note_name(&CachedName {
+            directory,
+            name: name.into(),
+            node,
+            is_directory,
+        });
+        let (name, within) = (
+            Name::from(name),
+            self.directories.entry(directory).or_default(),
+        );
         if is_suspect || record.target == Target::MISSING {
             within.suspects.insert(name.clone());
         }
         if record.target != Target::MISSING {
-            self.places.entry(node).or_default().push((directory, name.clone()));
+            self.places
+                .entry(node)
+                .or_default()
+                .push((directory, name.clone()));
         }
-        within.sweep_at = Some(within.sweep_at.map_or(record.until, |at| at.min(record.until)));
+        within.sweep_at = Some(
+            within
+                .sweep_at
+                .map_or(record.until, |at| at.min(record.until)),
+        );
         within.records.insert(name, Record { slot, ..record });
     }
 
@@ -200,7 +259,8 @@ impl Names {
         Some((record, is_suspect))
     }
 
-    /// Puts a record where a rename moves its name. Shuts the name barrier there unless the name `is_right` for certain.
+    /// Puts a record where a rename moves its name. Shuts the name barrier there unless the name
+    /// `is_right` for certain.
     pub(crate) fn carry(&mut self, to: (u64, &[u8]), record: Record, is_right: bool) {
         self.insert(to, record, !is_right);
         if !is_right {
@@ -211,20 +271,33 @@ impl Names {
 
     /// Makes a name a suspect.
     pub(crate) fn suspect(&mut self, (directory, name): (u64, &[u8])) {
-        self.directories.get_mut(&directory).map(|within| within.suspects.insert(name.into()));
+        self.directories
+            .get_mut(&directory)
+            .map(|within| within.suspects.insert(name.into()));
     }
 
-    /// This mount begins to change some names in a directory. The kernel has processed all earlier changes there.
+    /// This mount begins to change some names in a directory. The kernel has processed all earlier
+    /// changes there.
     pub(crate) fn begin_change(&mut self, directory: u64, names: &[&[u8]]) {
         let event = self.next_event();
         if let Some(within) = self.directories.get_mut(&directory) {
-            let cached = names.iter().find_map(|name| within.records.get_key_value(*name));
-            within.own_change = cached.map(|(name, _)| OwnChange { event, name: name.clone(), until: None });
+            let cached = names
+                .iter()
+                .find_map(|name| within.records.get_key_value(*name));
+            within.own_change = cached.map(|(name, _)| OwnChange {
+                event,
+                name: name.clone(),
+                until: None,
+            });
         }
     }
 
     pub(crate) fn end_change(&mut self, now: Instant, directory: u64) {
-        if let Some(change) = self.directories.get_mut(&directory).and_then(|within| within.own_change.as_mut()) {
+        if let Some(change) = self
+            .directories
+            .get_mut(&directory)
+            .and_then(|within| within.own_change.as_mut())
+        {
             change.until.get_or_insert(now + LATE);
         }
     }
@@ -232,17 +305,25 @@ impl Names {
     /// Another node may change an inode.
     pub(crate) fn revoke(&mut self, now: Instant, node: u64) {
         for (directory, name) in self.places.get(&node).into_iter().flatten() {
-            self.directories.get_mut(directory).map(|within| within.suspects.insert(name.clone()));
+            self.directories
+                .get_mut(directory)
+                .map(|within| within.suspects.insert(name.clone()));
         }
         let event = self.next_event();
-        self.directories.get_mut(&node).into_iter().for_each(|within| within.revoke(now, event));
+        self.directories
+            .get_mut(&node)
+            .into_iter()
+            .for_each(|within| within.revoke(now, event));
     }
 
-    /// Another node may read an inode. Returns whether that shuts a name barrier, because it may see a change before the kernel
-    /// does.
+    /// Another node may read an inode. Returns whether that shuts a name barrier, because it may
+    /// see a change before the kernel does.
     pub(crate) fn share(&mut self, now: Instant, node: u64) -> bool {
         let event = self.next_event();
-        let within = self.directories.get_mut(&node).filter(|within| within.own_change(now).is_some());
+        let within = self
+            .directories
+            .get_mut(&node)
+            .filter(|within| within.own_change(now).is_some());
         within.map(|within| within.revoke(now, event)).is_some()
     }
 
@@ -257,10 +338,17 @@ impl Names {
 
     /// The kernel has forgotten an inode. So it has no name that leads there, and none below.
     pub(crate) fn forget(&mut self, node: u64) {
-        let below = self.directories.get(&node).into_iter().flat_map(|within| within.records.keys());
+        let below = self
+            .directories
+            .get(&node)
+            .into_iter()
+            .flat_map(|within| within.records.keys());
         let below = below.map(|name| (node, name.clone()));
-        let all: SmallVec<[_; 2]> = below.chain(self.places.get(&node).into_iter().flatten().cloned()).collect();
-        all.into_iter().for_each(|(directory, name)| _ = self.remove(directory, &name));
+        let all: SmallVec<[_; 2]> = below
+            .chain(self.places.get(&node).into_iter().flatten().cloned())
+            .collect();
+        all.into_iter()
+            .for_each(|(directory, name)| _ = self.remove(directory, &name));
         self.directories.remove(&node);
     }
 
@@ -269,16 +357,29 @@ impl Names {
         let mut expired = Vec::new();
         self.directories.retain(|directory, within| {
             if within.sweep_at.is_some_and(|at| at <= now) {
-                let old = within.records.iter().filter(|(_, record)| record.until <= now);
+                let old = within
+                    .records
+                    .iter()
+                    .filter(|(_, record)| record.until <= now);
                 expired.extend(old.map(|(name, _)| (*directory, name.clone())));
-                let next = within.records.values().map(|record| record.until).filter(|until| *until > now).min();
+                let next = within
+                    .records
+                    .values()
+                    .map(|record| record.until)
+                    .filter(|until| *until > now)
+                    .min();
                 within.sweep_at = next.map(|next| next.max(now + LIFETIME_MAX));
                 within.records.shrink_to(2 * within.records.len());
                 within.suspects.shrink_to(2 * within.suspects.len());
             }
-            !within.records.is_empty() || within.check.is_some() || within.own_change(now).is_some() || within.is_shared(now)
+            !within.records.is_empty()
+                || within.check.is_some()
+                || within.own_change(now).is_some()
+                || within.is_shared(now)
         });
-        expired.into_iter().for_each(|(directory, name)| _ = self.remove(directory, &name));
+        expired
+            .into_iter()
+            .for_each(|(directory, name)| _ = self.remove(directory, &name));
         self.places.shrink_to(4 * self.places.len());
         self.directories.shrink_to(4 * self.directories.len());
     }
@@ -289,33 +390,61 @@ impl Names {
     }
 
     pub(crate) fn name_barrier(&self, directory: u64, arrival: Event) -> NameBarrier {
-        match self.directories.get(&directory).filter(|within| within.is_shut() && within.checked < arrival) {
+        match self
+            .directories
+            .get(&directory)
+            .filter(|within| within.is_shut() && within.checked < arrival)
+        {
             None => NameBarrier::Open,
-            Some(Directory { check: Some(check), .. }) => NameBarrier::Checking(check.clone()),
+            Some(Directory {
+                check: Some(check), ..
+            }) => NameBarrier::Checking(check.clone()),
             Some(_) => NameBarrier::Unchecked(self.last),
         }
     }
 
-    /// The names that another node may have changed, and a change of this mount that the kernel may not know yet.
-    pub(crate) fn suspects(&self, now: Instant, directory: u64) -> (Vec<(Name, Record)>, Option<OwnChange>) {
-        let Some(within) = self.directories.get(&directory) else { return Default::default() };
-        let records = within.suspects.iter().filter_map(|name| Some((name.clone(), *within.records.get(name)?)));
-        (records.filter(|(_, record)| now < record.until).collect(), within.own_change(now).cloned())
+    /// The names that another node may have changed, and a change of this mount that the kernel may
+    /// not know yet.
+    pub(crate) fn suspects(
+        &self,
+        now: Instant,
+        directory: u64,
+    ) -> (Vec<(Name, Record)>, Option<OwnChange>) {
+        let Some(within) = self.directories.get(&directory) else {
+            return Default::default();
+        };
+        let records = within
+            .suspects
+            .iter()
+            .filter_map(|name| Some((name.clone(), *within.records.get(name)?)));
+        (
+            records.filter(|(_, record)| now < record.until).collect(),
+            within.own_change(now).cloned(),
+        )
     }
 
     /// Whether the kernel may still lack a change of this mount.
     pub(crate) fn is_pending(&self, now: Instant, directory: u64, change: &OwnChange) -> bool {
-        self.directories.get(&directory).and_then(|within| within.own_change(now)).is_some_and(|last| last.event == change.event)
+        self.directories
+            .get(&directory)
+            .and_then(|within| within.own_change(now))
+            .is_some_and(|last| last.event == change.event)
     }
 
     /// Notes that a check runs, unless another one does.
     pub(crate) fn begin_check(&mut self, directory: u64, check: Check) -> bool {
-        let within = self.directories.get_mut(&directory).filter(|within| within.check.is_none());
+        let within = self
+            .directories
+            .get_mut(&directory)
+            .filter(|within| within.check.is_none());
         within.map(|within| within.check = Some(check)).is_some()
     }
 
     pub(crate) fn end_check(&mut self, directory: u64) {
-        self.directories.get_mut(&directory).into_iter().for_each(|within| within.check = None);
+        self.directories
+            .get_mut(&directory)
+            .into_iter()
+            .for_each(|within| within.check = None);
     }
 
     /// Forgets a name that the kernel has lost, unless it has got the name again since.
@@ -325,18 +454,35 @@ impl Names {
         }
     }
 
-    /// Opens a name barrier for the revocations up to an event. The kernel has processed `own_change` as well.
+    /// Opens a name barrier for the revocations up to an event. The kernel has processed
+    /// `own_change` as well.
     pub(crate) fn open(&mut self, directory: u64, event: Event, own_change: Option<&OwnChange>) {
         if let Some(within) = self.directories.get_mut(&directory) {
             within.checked = within.checked.max(event);
-            within.own_change.take_if(|change| own_change.is_some_and(|processed| processed.event == change.event));
+            within.own_change.take_if(|change| {
+                own_change.is_some_and(|processed| processed.event == change.event)
+            });
         }
     }
 
-    /// Takes over the names in the mount state, behind shut name barriers. `generation` says what the kernel has for an inode.
+    /// Takes over the names in the mount state, behind shut name barriers. `generation` says what
+    /// the kernel has for an inode.
     pub(crate) fn revive(&mut self, now: Instant, generation: impl Fn(u64) -> Option<u64>) {
-        for (slot, CachedName { directory, name, node, is_directory }) in self.mount_state.names() {
-            let target = Target { node, generation: generation(node).unwrap_or(0), is_directory };
+        for (
+            slot,
+            CachedName {
+                directory,
+                name,
+                node,
+                is_directory,
+            },
+        ) in self.mount_state.names()
+        {
+            let target = Target {
+                node,
+                generation: generation(node).unwrap_or(0),
+                is_directory,
+            };
             // The old slot goes last, because this daemon can crash as well.
             self.tell(now, (directory, &name), target, LIFETIME_MAX, true);
             self.mount_state.erase_name(Some(slot));

@@ -1,7 +1,7 @@
 //! Threads for the notifications that wait for a directory's lock.
 //!
-//! The holder of that lock may wait for any other thread of the daemon. So each job gets a thread of its own, with its own
-//! descriptors (`own_fds`).
+//! The holder of that lock may wait for any other thread of the daemon. So each job gets a thread
+//! of its own, with its own descriptors (`own_fds`).
 
 use super::invalidate::{CacheUser, Device, Invalidator};
 use super::own_fds::use_own_fds;
@@ -37,43 +37,73 @@ pub(crate) struct Notifier {
 impl Notifier {
     pub(crate) fn new(invalidator: &Invalidator, quiescer: Arc<Quiescer>) -> Notifier {
         let (device, cache_user) = (invalidator.device(), invalidator.cache_user.clone());
-        Notifier { device, cache_user, quiescer, idle: Arc::default(), free_space: Arc::new(Semaphore::new(THREADS_MAX)) }
+        Notifier {
+            device,
+            cache_user,
+            quiescer,
+            idle: Arc::default(),
+            free_space: Arc::new(Semaphore::new(THREADS_MAX)),
+        }
     }
 
-    /// Runs a job. It continues if the caller stops waiting, and must own no descriptor, except through the mount's cache.
+    /// Runs a job. It continues if the caller stops waiting, and must own no descriptor, except
+    /// through the mount's cache.
     ///
     /// # Errors
     /// If no thread can start.
-    pub(crate) async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Device) -> T + Send + 'static) -> io::Result<T> {
-        let _permit = self.free_space.clone().acquire_owned().await.map_err(io::Error::other)?;
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Device) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let _permit = self
+            .free_space
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(io::Error::other)?;
         let idle = self.idle.lock().pop();
         let thread = match idle {
             Some(thread) => thread,
             None => self.start().await?,
         };
         let (done, wait) = oneshot::channel();
-        let _ = thread.clone().send(Job { work: Box::new(move |device| _ = done.send(work(device))), thread, _permit });
+        let _ = thread.clone().send(Job {
+            work: Box::new(move |device| _ = done.send(work(device))),
+            thread,
+            _permit,
+        });
         wait.await.map_err(io::Error::other)
     }
 
     async fn start(&self) -> io::Result<mpsc::Sender<Job>> {
         let ((thread, jobs), (ready, started)) = (mpsc::channel(), oneshot::channel());
-        let (fd, quiescer, idle) = (self.device.number(), self.quiescer.clone(), Arc::downgrade(&self.idle));
+        let (fd, quiescer, idle) = (
+            self.device.number(),
+            self.quiescer.clone(),
+            Arc::downgrade(&self.idle),
+        );
         let cache_user = self.cache_user.clone();
-        std::thread::Builder::new().name("pulsar-names".to_owned()).spawn(move || match use_own_fds(fd) {
-            Ok(own) => {
-                let _ = ready.send(Ok(()));
-                serve(&Device::new(own), &jobs, &quiescer, &idle);
-                drop(cache_user);
-            }
-            Err(error) => _ = ready.send(Err(error)),
-        })?;
+        std::thread::Builder::new()
+            .name("pulsar-names".to_owned())
+            .spawn(move || match use_own_fds(fd) {
+                Ok(own) => {
+                    let _ = ready.send(Ok(()));
+                    serve(&Device::new(own), &jobs, &quiescer, &idle);
+                    drop(cache_user);
+                }
+                Err(error) => _ = ready.send(Err(error)),
+            })?;
         started.await.map_err(io::Error::other)?.map(|()| thread)
     }
 }
 
 fn serve(device: &Device, jobs: &mpsc::Receiver<Job>, quiescer: &Quiescer, idle: &Weak<Idle>) {
-    for Job { work, thread, _permit } in jobs {
+    for Job {
+        work,
+        thread,
+        _permit,
+    } in jobs
+    {
         let pass = quiescer.enter_blocking();
         work(device);
         drop(pass);

@@ -1,20 +1,26 @@
-//! Twins: copies of pages as the kernel got them, for files that programs may be changing through mappings.
+//! Twins: copies of pages as the kernel got them, for files that programs may be changing through
+//! mappings.
 //!
-//! The kernel writes such a page back as a whole. The page's twin shows which bytes programs have changed, and only those are
-//! written (`ops::payload`). So another node's concurrent writes to the page survive.
+//! The kernel writes such a page back as a whole. The page's twin shows which bytes programs have
+//! changed, and only those are written (`ops::payload`). So another node's concurrent writes to the
+//! page survive.
 //!
-//! If data that was written back is lost, programs get an error and may store the same data again. This does not change the page,
-//! so its twin would show nothing to write. So we also keep what a page held before any write-back that may not be durable yet.
+//! If data that was written back is lost, programs get an error and may store the same data again.
+//! This does not change the page, so its twin would show nothing to write. So we also keep what a
+//! page held before any write-back that may not be durable yet.
 //!
-//! When the kernel learns that another node has truncated a file, it fills the rest of the last page with zeros. If a program has
-//! stored into that page, the kernel writes it back later, when the file may have grown again. So zeros beyond a size that the
-//! kernel got are not always stores. They do not count if other nodes may have changed the file since the kernel got the page.
-//! (If a program itself stores zeros there, beside another node's change, they are lost.)
+//! When the kernel learns that another node has truncated a file, it fills the rest of the last
+//! page with zeros. If a program has stored into that page, the kernel writes it back later, when
+//! the file may have grown again. So zeros beyond a size that the kernel got are not always stores.
+//! They do not count if other nodes may have changed the file since the kernel got the page. (If a
+//! program itself stores zeros there, beside another node's change, they are lost.)
 //!
 //! Invariants:
-//! - When a program maps a file that is open for writing, the kernel drops all its pages of the file. So it has no page that is
-//!   older than the mapping, and all that it has read since are here, unless there were too many.
-//! - At most `PAGES_MAX` pages are kept: those that were read or written back last. In any other page all bytes count as changed.
+//! - When a program maps a file that is open for writing, the kernel drops all its pages of the
+//!   file. So it has no page that is older than the mapping, and all that it has read since are
+//!   here, unless there were too many.
+//! - At most `PAGES_MAX` pages are kept: those that were read or written back last. In any other
+//!   page all bytes count as changed.
 //!
 //! Excludes: dropping outdated pages (`cached`, `invalidate`).
 
@@ -63,7 +69,8 @@ struct File {
     pages: BTreeSet<u64>,
     /// Those of `pages` that were written back and may not be durable yet.
     unsure: BTreeSet<u64>,
-    /// The newest version of the file's data that the kernel has read or got attributes of. It ignores attributes of older ones.
+    /// The newest version of the file's data that the kernel has read or got attributes of. It
+    /// ignores attributes of older ones.
     version: u64,
     /// The last events that let other nodes change the file and that lost some of its data.
     shared_by: u64,
@@ -83,7 +90,11 @@ impl Twins {
     }
 
     fn with_space(max: usize) -> Self {
-        let pages = Pages { pages: LruCache::unbounded(), of: HashMap::new(), max };
+        let pages = Pages {
+            pages: LruCache::unbounded(),
+            of: HashMap::new(),
+            max,
+        };
         Twins {
             pages: Mutex::new(pages),
             events: AtomicU64::new(0),
@@ -94,14 +105,29 @@ impl Twins {
 
     /// All twins by inode and page, the oldest first. Their write-backs must be durable.
     pub(crate) fn save(&self) -> Vec<((u64, u64), Twin)> {
-        self.pages.lock().pages.iter().rev().map(|(place, page)| (*place, page.twin.clone())).collect()
+        self.pages
+            .lock()
+            .pages
+            .iter()
+            .rev()
+            .map(|(place, page)| (*place, page.twin.clone()))
+            .collect()
     }
 
     pub(crate) fn restore(&self, saved: Vec<((u64, u64), Twin)>) {
         self.used.store(!saved.is_empty(), Ordering::SeqCst);
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         for ((ino, page), twin) in saved {
-            pages.put((ino, page), Page { twin, before: None, began: Began(0), written_by: 0, truncated_by: 0 });
+            pages.put(
+                (ino, page),
+                Page {
+                    twin,
+                    before: None,
+                    began: Began(0),
+                    written_by: 0,
+                    truncated_by: 0,
+                },
+            );
             of.entry(ino).or_default().pages.insert(page);
         }
     }
@@ -115,7 +141,8 @@ impl Twins {
         self.events.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Records that the kernel receives `len` bytes of pages from `offset` on: `data`, and zeros beyond it.
+    /// Records that the kernel receives `len` bytes of pages from `offset` on: `data`, and zeros
+    /// beyond it.
     pub(crate) fn got(&self, began: Began, ino: u64, offset: u64, len: u64, data: FileData) {
         let version = data.version();
         self.keep(began, ino, offset, len, &data.into_payload(), Some(version));
@@ -127,7 +154,15 @@ impl Twins {
     }
 
     /// `read`: the version that the kernel has read; `None` if it has written the pages back.
-    fn keep(&self, began: Began, ino: u64, offset: u64, len: u64, bytes: &Payload, read: Option<u64>) {
+    fn keep(
+        &self,
+        began: Began,
+        ino: u64,
+        offset: u64,
+        len: u64,
+        bytes: &Payload,
+        read: Option<u64>,
+    ) {
         if len == 0 {
             return;
         }
@@ -145,18 +180,33 @@ impl Twins {
             // A copy, because a block may be part of a larger buffer, and would keep all of it.
             let now = Bytes::copy_from_slice(&bytes.piece(at, PAGE));
             // The data that is read now may have been written back before, and not be durable yet.
-            let before =
-                old.as_ref().and_then(|old| old.before.clone().or_else(|| read.is_none().then(|| old.twin.bytes.clone())));
-            // If data was lost after this request began, the request has written none of it again, or has read it before the
-            // loss.
+            let before = old.as_ref().and_then(|old| {
+                old.before
+                    .clone()
+                    .or_else(|| read.is_none().then(|| old.twin.bytes.clone()))
+            });
+            // If data was lost after this request began, the request has written none of it again,
+            // or has read it before the loss.
             let lost = before.clone().filter(|_| file.lost_by > began.0);
-            // If the kernel got a new size after this request began, it may still be about to truncate the page.
+            // If the kernel got a new size after this request began, it may still be about to
+            // truncate the page.
             let truncated_at = old.as_ref().filter(|old| old.truncated_by > began.0);
-            let (truncated_at, truncated_by) =
-                truncated_at.map_or((BLOCK_SIZE, 0), |old| (old.twin.truncated_at, old.truncated_by));
+            let (truncated_at, truncated_by) = truncated_at.map_or((BLOCK_SIZE, 0), |old| {
+                (old.twin.truncated_at, old.truncated_by)
+            });
             pages.put(
                 (ino, page),
-                Page { twin: Twin { bytes: now, truncated_at, lost }, before, began, written_by, truncated_by },
+                Page {
+                    twin: Twin {
+                        bytes: now,
+                        truncated_at,
+                        lost,
+                    },
+                    before,
+                    began,
+                    written_by,
+                    truncated_by,
+                },
             );
             file.pages.insert(page);
             if read.is_none() {
@@ -164,7 +214,9 @@ impl Twins {
             }
         }
         while pages.len() > *max {
-            let Some(((ino, page), _)) = pages.pop_lru() else { break };
+            let Some(((ino, page), _)) = pages.pop_lru() else {
+                break;
+            };
             if let Some(file) = of.get_mut(&ino) {
                 file.pages.remove(&page);
                 file.unsure.remove(&page);
@@ -182,21 +234,33 @@ impl Twins {
         let twin = |page| {
             let page: &Page = pages.get(&(ino, page))?;
             // When this node itself truncates the file, the kernel drops the pages.
-            let truncated_at = if shared_by > page.began.0 { page.twin.truncated_at } else { BLOCK_SIZE };
-            Some(Twin { truncated_at, ..page.twin.clone() })
+            let truncated_at = if shared_by > page.began.0 {
+                page.twin.truncated_at
+            } else {
+                BLOCK_SIZE
+            };
+            Some(Twin {
+                truncated_at,
+                ..page.twin.clone()
+            })
         };
-        (offset / PAGE..(offset + len).div_ceil(PAGE)).map(twin).collect()
+        (offset / PAGE..(offset + len).div_ceil(PAGE))
+            .map(twin)
+            .collect()
     }
 
     /// This node has zeroed a range of a file, and the kernel does the same in its pages.
     pub(crate) fn zero(&self, ino: u64, from: u64, to: u64) {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
-        let Some(file) = of.get(&ino).filter(|_| from < to) else { return };
+        let Some(file) = of.get(&ino).filter(|_| from < to) else {
+            return;
+        };
         for page in file.pages.range(from / PAGE..to.div_ceil(PAGE)) {
             if let Some(Page { twin, .. }) = pages.peek_mut(&(ino, *page)) {
                 let begin = page * PAGE;
                 let mut bytes = twin.bytes.to_vec();
-                bytes[(from.max(begin) - begin) as usize..(to.min(begin + PAGE) - begin) as usize].fill(0);
+                bytes[(from.max(begin) - begin) as usize..(to.min(begin + PAGE) - begin) as usize]
+                    .fill(0);
                 twin.bytes = Bytes::from(bytes);
             }
         }
@@ -208,12 +272,19 @@ impl Twins {
             return;
         }
         let Pages { pages, of, .. } = &mut *self.pages.lock();
-        let Some(file) = of.get_mut(&ino).filter(|file| file.version <= sent.version) else { return };
+        let Some(file) = of.get_mut(&ino).filter(|file| file.version <= sent.version) else {
+            return;
+        };
         file.version = sent.version;
         let zeroed_until = (sent.size + 1).next_multiple_of(self.kernel_page);
         for page in sent.size / PAGE..zeroed_until / PAGE {
-            if let Some(Page { twin, truncated_by, .. }) = pages.peek_mut(&(ino, page)) {
-                twin.truncated_at = twin.truncated_at.min(sent.size.saturating_sub(page * PAGE) as usize);
+            if let Some(Page {
+                twin, truncated_by, ..
+            }) = pages.peek_mut(&(ino, page))
+            {
+                twin.truncated_at = twin
+                    .truncated_at
+                    .min(sent.size.saturating_sub(page * PAGE) as usize);
                 *truncated_by = self.next_event();
             }
         }
@@ -223,8 +294,13 @@ impl Twins {
     pub(crate) fn share(&self, ino: Option<u64>) {
         let of = &mut self.pages.lock().of;
         match ino {
-            Some(ino) => of.get_mut(&ino).into_iter().for_each(|file| file.shared_by = self.next_event()),
-            None => of.values_mut().for_each(|file| file.shared_by = self.next_event()),
+            Some(ino) => of
+                .get_mut(&ino)
+                .into_iter()
+                .for_each(|file| file.shared_by = self.next_event()),
+            None => of
+                .values_mut()
+                .for_each(|file| file.shared_by = self.next_event()),
         }
     }
 
@@ -246,17 +322,18 @@ impl Twins {
     pub(crate) fn durable(&self, began: Began, ino: u64) {
         let Pages { pages, of, .. } = &mut *self.pages.lock();
         let Some(file) = of.get_mut(&ino) else { return };
-        file.unsure.retain(|page| match pages.peek_mut(&(ino, *page)) {
-            Some(page) if page.written_by <= began.0 => {
-                page.before = None;
-                false
-            }
-            _ => true,
-        });
+        file.unsure
+            .retain(|page| match pages.peek_mut(&(ino, *page)) {
+                Some(page) if page.written_by <= began.0 => {
+                    page.before = None;
+                    false
+                }
+                _ => true,
+            });
     }
 
-    /// Whether a file has twins: programs may have changed it through mappings, and the kernel may not have written that back
-    /// yet.
+    /// Whether a file has twins: programs may have changed it through mappings, and the kernel may
+    /// not have written that back yet.
     pub(crate) fn has(&self, ino: u64) -> bool {
         self.pages.lock().of.contains_key(&ino)
     }
@@ -292,7 +369,13 @@ mod tests {
     }
 
     fn write(twins: &Twins, offset: u64, bytes: &[u8]) {
-        twins.written(twins.begin(), 7, offset, bytes.len() as u64, &Payload::new(0, bytes));
+        twins.written(
+            twins.begin(),
+            7,
+            offset,
+            bytes.len() as u64,
+            &Payload::new(0, bytes),
+        );
     }
 
     #[test]
@@ -301,7 +384,11 @@ mod tests {
         read(&twins, 7, 2 * PAGE, 2 * PAGE, 1, &page(1));
         assert_eq!(twins.of(7, PAGE, 3 * PAGE), [None, twin(1), twin(0)]);
         read(&twins, 8, 0, 2 * PAGE, 1, &[page(2), page(3)].concat());
-        assert_eq!(twins.of(7, 2 * PAGE, PAGE + 1), [None, twin(0)], "only the newest ones");
+        assert_eq!(
+            twins.of(7, 2 * PAGE, PAGE + 1),
+            [None, twin(0)],
+            "only the newest ones"
+        );
         twins.forget(8, || true);
         assert!(twins.has(8));
         twins.forget(8, || false);
@@ -311,7 +398,14 @@ mod tests {
     #[test]
     fn lost_write_backs_restore_the_twin() {
         let twins = Twins::new();
-        let lost = || twins.of(7, 0, PAGE).remove(0).expect("the twin exists").lost.map(|lost| lost[0]);
+        let lost = || {
+            twins
+                .of(7, 0, PAGE)
+                .remove(0)
+                .expect("the twin exists")
+                .lost
+                .map(|lost| lost[0])
+        };
         read(&twins, 7, 0, PAGE, 1, &page(1));
         twins.lose(7);
         assert_eq!(lost(), None, "nothing was written");
@@ -321,7 +415,11 @@ mod tests {
         twins.durable(began, 7);
         assert_eq!(lost(), None);
         twins.lose(7);
-        assert_eq!(lost(), Some(1), "the second time it may not have been durable");
+        assert_eq!(
+            lost(),
+            Some(1),
+            "the second time it may not have been durable"
+        );
         write(&twins, 0, &page(3));
         assert_eq!(lost(), None, "it is written again");
         twins.durable(twins.begin(), 7);
@@ -346,37 +444,84 @@ mod tests {
         read(&twins, 7, 0, 3 * PAGE, 1, &[1; 3 * BLOCK_SIZE]);
         twins.zero(7, 100, 2 * PAGE + 5);
         twins.zero(8, 0, PAGE);
-        let right = [vec![1; 100], vec![0; 2 * BLOCK_SIZE - 95], vec![1; BLOCK_SIZE - 5]].concat();
-        let bytes = twins.of(7, 0, 3 * PAGE).into_iter().flatten().flat_map(|twin| twin.bytes);
+        let right = [
+            vec![1; 100],
+            vec![0; 2 * BLOCK_SIZE - 95],
+            vec![1; BLOCK_SIZE - 5],
+        ]
+        .concat();
+        let bytes = twins
+            .of(7, 0, 3 * PAGE)
+            .into_iter()
+            .flatten()
+            .flat_map(|twin| twin.bytes);
         assert!(bytes.collect::<Vec<u8>>() == right);
     }
 
     #[test]
     fn truncations_reach_a_large_pages_end() {
-        let twins = Twins { kernel_page: 4 * PAGE, ..Twins::new() };
+        let twins = Twins {
+            kernel_page: 4 * PAGE,
+            ..Twins::new()
+        };
         read(&twins, 7, 0, 5 * PAGE, 1, &[1; 5 * BLOCK_SIZE]);
         twins.share(Some(7));
-        twins.truncate(7, Data { version: 2, size: PAGE + 9 });
-        let truncations = twins.of(7, 0, 5 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at);
-        assert_eq!(Vec::from_iter(truncations), [BLOCK_SIZE, 9, 0, 0, BLOCK_SIZE]);
+        twins.truncate(
+            7,
+            Data {
+                version: 2,
+                size: PAGE + 9,
+            },
+        );
+        let truncations = twins
+            .of(7, 0, 5 * PAGE)
+            .into_iter()
+            .flatten()
+            .map(|twin| twin.truncated_at);
+        assert_eq!(
+            Vec::from_iter(truncations),
+            [BLOCK_SIZE, 9, 0, 0, BLOCK_SIZE]
+        );
     }
 
     #[test]
     fn remote_truncations_shorten_the_last_page() {
         const WHOLE: usize = BLOCK_SIZE;
-        let twins = Twins { kernel_page: PAGE, ..Twins::new() };
-        let truncations = || twins.of(7, 0, 2 * PAGE).into_iter().flatten().map(|twin| twin.truncated_at).collect::<Vec<_>>();
+        let twins = Twins {
+            kernel_page: PAGE,
+            ..Twins::new()
+        };
+        let truncations = || {
+            twins
+                .of(7, 0, 2 * PAGE)
+                .into_iter()
+                .flatten()
+                .map(|twin| twin.truncated_at)
+                .collect::<Vec<_>>()
+        };
         let truncated_at = |version, size| {
             twins.truncate(7, Data { version, size });
             truncations()
         };
         let read_all = |version| read(&twins, 7, 0, 2 * PAGE, version, &[1; 2 * BLOCK_SIZE]);
         read_all(5);
-        assert_eq!(truncated_at(6, PAGE + 9), [WHOLE, WHOLE], "this node truncated the file");
+        assert_eq!(
+            truncated_at(6, PAGE + 9),
+            [WHOLE, WHOLE],
+            "this node truncated the file"
+        );
         twins.share(Some(7));
         assert_eq!(truncations(), [WHOLE, 9]);
-        assert_eq!(truncated_at(8, 2 * PAGE), [WHOLE, 9], "the file grew, but the page is unchanged");
-        assert_eq!(truncated_at(7, 3), [WHOLE, 9], "the kernel ignores an older size");
+        assert_eq!(
+            truncated_at(8, 2 * PAGE),
+            [WHOLE, 9],
+            "the file grew, but the page is unchanged"
+        );
+        assert_eq!(
+            truncated_at(7, 3),
+            [WHOLE, 9],
+            "the kernel ignores an older size"
+        );
         // The write-back races with the new size, so the kernel may still zero the rest afterwards.
         let began = twins.begin();
         assert_eq!(truncated_at(9, 5), [5, 9]);
@@ -385,6 +530,10 @@ mod tests {
         assert_eq!(truncations(), [5, 9]);
         read_all(10);
         twins.share(Some(7));
-        assert_eq!(truncations(), [WHOLE, WHOLE], "the read followed the kernel's truncation");
+        assert_eq!(
+            truncations(),
+            [WHOLE, WHOLE],
+            "the read followed the kernel's truncation"
+        );
     }
 }

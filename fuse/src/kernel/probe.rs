@@ -1,16 +1,19 @@
 //! Finds out which attributes of an inode the kernel has cached.
 //!
-//! The kernel does not report what it did with a reply. But one of our threads can ask for an inode's attributes through the
-//! mount, as any program can. The first call forces the kernel to ask us (`AT_STATX_FORCE_SYNC`), and processes the reply on that
-//! thread. The second call makes the kernel use its cache (`AT_STATX_DONT_SYNC`). If that returns what the daemon sent, the
-//! kernel has kept the reply. The result of the first call is not enough: Linux 7.3 can return its cache if it drops the reply.
+//! The kernel does not report what it did with a reply. But one of our threads can ask for an
+//! inode's attributes through the mount, as any program can. The first call forces the kernel to
+//! ask us (`AT_STATX_FORCE_SYNC`), and processes the reply on that thread. The second call makes
+//! the kernel use its cache (`AT_STATX_DONT_SYNC`). If that returns what the daemon sent, the
+//! kernel has kept the reply. The result of the first call is not enough: Linux 7.3 can return its
+//! cache if it drops the reply.
 //!
-//! The inode is opened by its number (`open_by_handle_at`), since it may have no name. This needs a directory of the mount, which
-//! is opened each time: if it stayed open, the mount could not be unmounted. (A thread that waits for the result has a file of
-//! the mount open anyway.)
+//! The inode is opened by its number (`open_by_handle_at`), since it may have no name. This needs a
+//! directory of the mount, which is opened each time: if it stayed open, the mount could not be
+//! unmounted. (A thread that waits for the result has a file of the mount open anyway.)
 //!
 //! Invariants:
-//! - If the mount is no longer visible where it was mounted, the probe queries no other file system in its place.
+//! - If the mount is no longer visible where it was mounted, the probe queries no other file system
+//!   in its place.
 //!
 //! Excludes: when to probe, and how to act on the result (`invalidate`).
 
@@ -69,7 +72,12 @@ pub(crate) struct Probe {
 impl Probe {
     /// `directory`: where the mount is, if that is known.
     pub(crate) fn new(directory: Option<PathBuf>) -> Self {
-        Probe { directory, device: OnceLock::new(), replies: Mutex::default(), retiring: Mutex::default() }
+        Probe {
+            directory,
+            device: OnceLock::new(),
+            replies: Mutex::default(),
+            retiring: Mutex::default(),
+        }
     }
 
     /// Records the mount's device. No probe runs before this call.
@@ -89,25 +97,40 @@ impl Probe {
 
     /// Corrects the result of this thread's last call with the reply that the daemon sent for it.
     fn as_sent(&self, shown: State) -> State {
-        let Some(reply) = self.replies.lock().remove(&(gettid().as_raw() as u32)) else { return shown };
-        let ctime = reply.ctime.duration_since(UNIX_EPOCH).map_or(shown.ctime, |t| (t.as_secs() as i64, t.subsec_nanos()));
-        State { size: reply.size, ctime, ..shown }
+        let Some(reply) = self.replies.lock().remove(&(gettid().as_raw() as u32)) else {
+            return shown;
+        };
+        let ctime = reply
+            .ctime
+            .duration_since(UNIX_EPOCH)
+            .map_or(shown.ctime, |t| (t.as_secs() as i64, t.subsec_nanos()));
+        State {
+            size: reply.size,
+            ctime,
+            ..shown
+        }
     }
 
     fn open(&self, ino: u64, generation: u64) -> nix::Result<OwnedFd> {
         let directory = self.directory.as_ref().ok_or(Errno::ENOTSUP)?;
         let device = self.device.get().ok_or(Errno::EAGAIN)?;
-        let root = open(directory, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+        let root = open(
+            directory,
+            OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC,
+            Mode::empty(),
+        )?;
         if statx(&root, libc::AT_STATX_DONT_SYNC)?.0 != *device {
             return Err(Errno::EXDEV);
         }
         open_inode(&root, ino, generation)
     }
 
-    /// Makes the kernel mark an inode as bad, so that it fails all further calls by itself. Returns when the calls that hold the
-    /// inode's lock have ended.
+    /// Makes the kernel mark an inode as bad, so that it fails all further calls by itself. Returns
+    /// when the calls that hold the inode's lock have ended.
     pub(crate) fn retire(&self, ino: u64, generation: u64) {
-        let Ok(inode) = self.open(ino, generation) else { return };
+        let Ok(inode) = self.open(ino, generation) else {
+            return;
+        };
         let thread = gettid().as_raw() as u32;
         self.retiring.lock().insert(thread, ino);
         let asked = statx(&inode, libc::AT_STATX_FORCE_SYNC);
@@ -118,12 +141,14 @@ impl Probe {
         }
     }
 
-    /// Whether a thread asks for an inode's attributes in order to retire it. It must get impossible ones.
+    /// Whether a thread asks for an inode's attributes in order to retire it. It must get
+    /// impossible ones.
     pub(crate) fn is_retiring(&self, thread: u32, ino: u64) -> bool {
         self.retiring.lock().get(&thread) == Some(&ino)
     }
 
-    /// Makes the kernel ask us for an inode's attributes, on this thread. Returns them, and what the kernel has cached then.
+    /// Makes the kernel ask us for an inode's attributes, on this thread. Returns them, and what
+    /// the kernel has cached then.
     ///
     /// # Errors
     /// See [`ProbeError`]. A missing inode is an error as well.
@@ -144,8 +169,8 @@ impl Probe {
     }
 }
 
-/// Opens an inode that the kernel has, by the numbers that it got from us (fs/fuse/inode.c, `fuse_fh_to_dentry`). The descriptor
-/// is good only for reading attributes.
+/// Opens an inode that the kernel has, by the numbers that it got from us (fs/fuse/inode.c,
+/// `fuse_fh_to_dentry`). The descriptor is good only for reading attributes.
 fn open_inode(root: &OwnedFd, ino: u64, generation: u64) -> nix::Result<OwnedFd> {
     /// `struct file_handle`, with the fields that FUSE puts into it.
     #[repr(C)]
@@ -158,9 +183,15 @@ fn open_inode(root: &OwnedFd, ino: u64, generation: u64) -> nix::Result<OwnedFd>
     }
     const FILEID_INO64_GEN: i32 = 0x81;
     let (ino_high, ino_low, generation) = ((ino >> 32) as u32, ino as u32, generation as u32);
-    let mut handle = Handle { bytes: 12, kind: FILEID_INO64_GEN, ino_high, ino_low, generation };
-    // SAFETY: the handle has the layout of `struct file_handle`, contains its own length, and outlives the call, which only reads
-    // it.
+    let mut handle = Handle {
+        bytes: 12,
+        kind: FILEID_INO64_GEN,
+        ino_high,
+        ino_low,
+        generation,
+    };
+    // SAFETY: the handle has the layout of `struct file_handle`, contains its own length, and
+    // outlives the call, which only reads it.
     let fd = unsafe {
         libc::syscall(
             libc::SYS_open_by_handle_at,
@@ -179,11 +210,23 @@ fn statx(fd: &impl AsFd, sync: i32) -> nix::Result<(Device, State)> {
     let mut found = MaybeUninit::<libc::statx>::uninit();
     let fd = fd.as_fd().as_raw_fd();
     // SAFETY: the path is an empty C string, and the kernel writes no more than a `struct statx`.
-    let done = unsafe { libc::statx(fd, c"".as_ptr(), libc::AT_EMPTY_PATH | sync, WANTED, found.as_mut_ptr()) };
+    let done = unsafe {
+        libc::statx(
+            fd,
+            c"".as_ptr(),
+            libc::AT_EMPTY_PATH | sync,
+            WANTED,
+            found.as_mut_ptr(),
+        )
+    };
     Errno::result(done)?;
     // SAFETY: the call succeeded, so it is filled in.
     let found = unsafe { found.assume_init() };
     let time = |t: libc::statx_timestamp| (t.tv_sec, t.tv_nsec);
-    let state = State { size: found.stx_size, mtime: time(found.stx_mtime), ctime: time(found.stx_ctime) };
+    let state = State {
+        size: found.stx_size,
+        mtime: time(found.stx_mtime),
+        ctime: time(found.stx_ctime),
+    };
     Ok((Device(found.stx_dev_major, found.stx_dev_minor), state))
 }

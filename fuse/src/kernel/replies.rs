@@ -1,29 +1,32 @@
 //! Replies that the kernel may not have processed yet.
 //!
-//! The thread that made a request processes the reply when it gets to run. What the kernel does then depends on what has happened
-//! since the request:
-//! - An *ordinary* reply (LOOKUP, GETATTR, READDIRPLUS) may be dropped. The kernel does so if it has processed another reply, an
-//!   invalidation or a change of the same inode since (`fc->attr_version`). It also does so while a thread sets the file's size,
-//!   which begins before we get that request (`FUSE_I_SIZE_UNSTABLE`).
+//! The thread that made a request processes the reply when it gets to run. What the kernel does
+//! then depends on what has happened since the request:
+//! - An *ordinary* reply (LOOKUP, GETATTR, READDIRPLUS) may be dropped. The kernel does so if it
+//!   has processed another reply, an invalidation or a change of the same inode since
+//!   (`fc->attr_version`). It also does so while a thread sets the file's size, which begins before
+//!   we get that request (`FUSE_I_SIZE_UNSTABLE`).
 //! - A *forced* reply (SETATTR, LINK, CREATE) is applied even if the kernel has something newer.
-//! - The reply to a *change* of data (WRITE, `fallocate`, `copy_file_range`) carries no attributes, and makes the kernel drop
-//!   other replies.
+//! - The reply to a *change* of data (WRITE, `fallocate`, `copy_file_range`) carries no attributes,
+//!   and makes the kernel drop other replies.
 //!
-//! When a thread makes its next request, it has processed its last reply (`processed`). For a directory this proves that the kernel
-//! has kept the attributes, since only an invalidation or another reply can make it drop them. For a file only asking the kernel
-//! proves that (`probe`). Even then a thread that has not processed its reply may still *undo* it:
+//! When a thread makes its next request, it has processed its last reply (`processed`). For a
+//! directory this proves that the kernel has kept the attributes, since only an invalidation or
+//! another reply can make it drop them. For a file only asking the kernel proves that (`probe`).
+//! Even then a thread that has not processed its reply may still *undo* it:
 //! - with a forced reply of another version;
 //! - with a change that ended beyond the point at which another node has since truncated the file;
-//! - with a change that zeroed a range. When the kernel processes that reply, it zeroes the same range in its pages, overwriting
-//!   newer data from other nodes.
+//! - with a change that zeroed a range. When the kernel processes that reply, it zeroes the same
+//!   range in its pages, overwriting newer data from other nodes.
 //!
-//! The kernel computes the end of an append from the size that it has cached when the append begins. Another node may have
-//! truncated the file already, or may do so before the append runs. Then the computed end undoes the truncation, whenever the
-//! append is done. So an append counts from its beginning.
+//! The kernel computes the end of an append from the size that it has cached when the append
+//! begins. Another node may have truncated the file already, or may do so before the append runs.
+//! Then the computed end undoes the truncation, whenever the append is done. So an append counts
+//! from its beginning.
 //!
 //! Invariants:
-//! - The list is bounded. When the list drops an entry that could still undo something, we assume that any thread outside the
-//!   list may do so.
+//! - The list is bounded. When the list drops an entry that could still undo something, we assume
+//!   that any thread outside the list may do so.
 //!
 //! Excludes: the consequences for caching (`cached`).
 
@@ -42,7 +45,8 @@ pub(crate) struct Data {
 pub(crate) enum Kind {
     /// The attributes of a directory.
     Directory,
-    /// A file's attributes, for one of our own threads, which asks in order to see what the kernel does with them.
+    /// A file's attributes, for one of our own threads, which asks in order to see what the kernel
+    /// does with them.
     Asked { version: u64 },
     /// A file's attributes, which the kernel always applies.
     Forced { version: u64 },
@@ -61,7 +65,10 @@ pub(crate) struct Reach {
 
 impl Reach {
     fn and(self, other: Reach) -> Reach {
-        Reach { end: self.end.max(other.end), zeros: self.zeros || other.zeros }
+        Reach {
+            end: self.end.max(other.end),
+            zeros: self.zeros || other.zeros,
+        }
     }
 
     fn undoes(self, size: u64) -> bool {
@@ -82,8 +89,8 @@ pub(crate) struct Processed {
 struct Sent {
     thread: u32,
     kind: Kind,
-    /// The reply was valid when it was sent, and was not revoked since. For an append in flight: the kernel expects the right
-    /// end.
+    /// The reply was valid when it was sent, and was not revoked since. For an append in flight:
+    /// the kernel expects the right end.
     holds: bool,
 }
 
@@ -107,7 +114,10 @@ pub(crate) struct RepliesInFlight {
 
 impl RepliesInFlight {
     pub(crate) fn is_empty(&self) -> bool {
-        self.sent.is_empty() && self.changing == 0 && !self.overflowed && self.lost == Reach::default()
+        self.sent.is_empty()
+            && self.changing == 0
+            && !self.overflowed
+            && self.lost == Reach::default()
     }
 
     /// Records a reply that a thread is about to receive. `holds`: it is valid now.
@@ -121,14 +131,23 @@ impl RepliesInFlight {
             }
         }
         self.sent.reserve_exact(1);
-        self.sent.push(Sent { thread, kind, holds });
+        self.sent.push(Sent {
+            thread,
+            kind,
+            holds,
+        });
     }
 
     /// Records that a thread has processed its last reply, as its new request proves.
     pub(crate) fn processed(&mut self, thread: u32) -> Processed {
-        let Some(at) = self.sent.iter().position(|s| s.thread == thread) else { return Processed::default() };
+        let Some(at) = self.sent.iter().position(|s| s.thread == thread) else {
+            return Processed::default();
+        };
         let was = self.sent.remove(at);
-        Processed { settled: was.kind == Kind::Directory && was.holds, spoiled: was.spoils() }
+        Processed {
+            settled: was.kind == Kind::Directory && was.holds,
+            spoiled: was.spoils(),
+        }
     }
 
     /// Marks all earlier replies as possibly outdated.
@@ -142,8 +161,8 @@ impl RepliesInFlight {
         self.changing = self.changing.saturating_add(1);
     }
 
-    /// Marks a running change as an append that the kernel expects to end here. `holds`: the kernel computed that from the right
-    /// size.
+    /// Marks a running change as an append that the kernel expects to end here. `holds`: the kernel
+    /// computed that from the right size.
     pub(crate) fn append(&mut self, thread: u32, end: u64, holds: bool) {
         if thread != 0 {
             self.send(thread, Kind::Change(Reach { end, zeros: false }), holds);
@@ -193,26 +212,36 @@ impl RepliesInFlight {
 
     /// Whether a late reply may still give the kernel attributes that are no longer valid.
     pub(crate) fn may_unsettle(&self) -> bool {
-        self.overflowed || self.sent.iter().any(|s| matches!(s.kind, Kind::Forced { .. }) && !s.holds)
+        self.overflowed
+            || self
+                .sent
+                .iter()
+                .any(|s| matches!(s.kind, Kind::Forced { .. }) && !s.holds)
     }
 
     /// Whether a late reply may still force older attributes on the kernel.
     pub(crate) fn may_be_forced(&self) -> bool {
-        self.overflowed || self.sent.iter().any(|s| matches!(s.kind, Kind::Forced { .. }))
+        self.overflowed
+            || self
+                .sent
+                .iter()
+                .any(|s| matches!(s.kind, Kind::Forced { .. }))
     }
 
-    /// Marks the replies to exited threads as processed. Returns whether pages may have been spoiled.
+    /// Marks the replies to exited threads as processed. Returns whether pages may have been
+    /// spoiled.
     pub(crate) fn processed_by_ended(&mut self, is_gone: impl Fn(u32) -> bool) -> bool {
         let spoiled = self.sent.iter().any(|s| s.spoils() && is_gone(s.thread));
         self.sent.retain(|s| !is_gone(s.thread));
         spoiled
     }
 
-    /// Assumes that all replies that could undo something were processed: their threads exist, but do other things or do not get
-    /// to run. Returns whether pages may have been spoiled.
+    /// Assumes that all replies that could undo something were processed: their threads exist, but
+    /// do other things or do not get to run. Returns whether pages may have been spoiled.
     pub(crate) fn give_up(&mut self) -> bool {
         let spoiled = self.lost.zeros || self.sent.iter().any(Sent::spoils);
-        self.sent.retain(|s| !matches!(s.kind, Kind::Forced { .. } | Kind::Change(_)));
+        self.sent
+            .retain(|s| !matches!(s.kind, Kind::Forced { .. } | Kind::Change(_)));
         (self.overflowed, self.lost) = (false, Reach::default());
         spoiled
     }
@@ -227,13 +256,21 @@ mod tests {
         let mut u = RepliesInFlight::default();
         u.send(1, Kind::Directory, true);
         u.send(2, Kind::Directory, false);
-        assert!(!u.processed(3).settled && u.processed(1).settled && !u.processed(1).settled && !u.processed(2).settled);
+        assert!(
+            !u.processed(3).settled
+                && u.processed(1).settled
+                && !u.processed(1).settled
+                && !u.processed(2).settled
+        );
         assert!(u.is_empty());
         u.send(1, Kind::Directory, true);
         u.revoke();
         assert!(!u.processed(1).settled);
         u.send(1, Kind::Asked { version: 1 }, true);
-        assert!(!u.processed(1).settled, "a new request does not settle a file");
+        assert!(
+            !u.processed(1).settled,
+            "a new request does not settle a file"
+        );
     }
 
     #[test]
@@ -264,7 +301,13 @@ mod tests {
         let of = |size| Data { version: 7, size };
         let mut u = RepliesInFlight::default();
         u.begin_change();
-        u.end_change(1, Reach { end: 10, zeros: false });
+        u.end_change(
+            1,
+            Reach {
+                end: 10,
+                zeros: false,
+            },
+        );
         assert!(!u.may_undo(of(10)) && u.may_undo(of(9)));
         assert!(!u.processed(1).spoiled);
         assert!(!u.may_undo(of(9)));
@@ -280,38 +323,66 @@ mod tests {
         u.revoke();
         assert!(u.may_undo(of(10)) && !u.may_undo(of(12)));
         // The data went to where the file ended at that time.
-        u.reach(1, Reach { end: 12, zeros: false });
-        u.end_change(1, Reach { end: 12, zeros: false });
+        u.reach(
+            1,
+            Reach {
+                end: 12,
+                zeros: false,
+            },
+        );
+        u.end_change(
+            1,
+            Reach {
+                end: 12,
+                zeros: false,
+            },
+        );
         assert!(u.may_undo(of(7)));
         u.processed(1);
         assert!(!u.may_undo(of(7)));
         u.begin_change();
         u.append(1, 12, false);
-        assert!(u.may_undo(of(10)), "the kernel had the wrong size from the start");
+        assert!(
+            u.may_undo(of(10)),
+            "the kernel had the wrong size from the start"
+        );
         u.end_change(1, Reach::default());
         assert!(!u.may_undo(of(10)), "it failed");
     }
 
     #[test]
     fn zeros_spoil_pages_until_threads_return() {
-        let of = Data { version: 7, size: 10 };
-        let zeros = Reach { end: 0, zeros: true };
+        let of = Data {
+            version: 7,
+            size: 10,
+        };
+        let zeros = Reach {
+            end: 0,
+            zeros: true,
+        };
         let mut u = RepliesInFlight::default();
         u.begin_change();
         u.end_change(1, zeros);
         assert!(u.may_undo(of) && u.processed(1).spoiled && !u.may_undo(of));
         u.reach(1, zeros);
-        assert!(!u.processed_by_ended(|thread| thread == 2) && u.processed_by_ended(|thread| thread == 1));
+        assert!(
+            !u.processed_by_ended(|thread| thread == 2)
+                && u.processed_by_ended(|thread| thread == 1)
+        );
         u.reach(1, zeros);
         assert!(u.give_up() && !u.give_up());
     }
 
     #[test]
     fn overflowed_replies_still_count() {
-        let of = Data { version: 7, size: 10 };
+        let of = Data {
+            version: 7,
+            size: 10,
+        };
         let mut u = RepliesInFlight::default();
-        let fill =
-            |u: &mut RepliesInFlight| (2..=REPLIES_MAX as u32 + 1).for_each(|thread| u.send(thread, Kind::Directory, false));
+        let fill = |u: &mut RepliesInFlight| {
+            (2..=REPLIES_MAX as u32 + 1).for_each(|thread| u.send(thread, Kind::Directory, false))
+        };
         u.send(1, Kind::Directory, false);
         fill(&mut u);
         assert!(!u.may_undo(of));
@@ -322,7 +393,9 @@ mod tests {
         assert!(u.may_undo(of) && u.may_unsettle());
         assert!(!u.give_up() && !u.may_undo(of));
         // However many writes fall off the list, those within the file undo nothing.
-        let write = |u: &mut RepliesInFlight, end| (1..=20).for_each(|thread| u.reach(thread, Reach { end, zeros: false }));
+        let write = |u: &mut RepliesInFlight, end| {
+            (1..=20).for_each(|thread| u.reach(thread, Reach { end, zeros: false }))
+        };
         write(&mut u, 10);
         assert!(!u.may_undo(of) && u.may_undo(Data { size: 9, ..of }));
         write(&mut u, 11);

@@ -1,7 +1,8 @@
 //! Starts a session on a connection that another process has served.
 //!
-//! The kernel sends `INIT` only once, but `fuser` begins every session with it. So `fuser` gets a copy from a socket, followed by
-//! the requests that the other process has left unanswered. The real descriptor then takes the socket's number.
+//! The kernel sends `INIT` only once, but `fuser` begins every session with it. So `fuser` gets a
+//! copy from a socket, followed by the requests that the other process has left unanswered. The
+//! real descriptor then takes the socket's number.
 
 use super::invalidate::Device;
 use super::unanswered::Unanswered;
@@ -27,7 +28,8 @@ const REPLY_BYTES: usize = 1024;
 pub(crate) struct Greeting {
     pub(crate) version: (u32, u32),
     pub(crate) flags: u64,
-    /// False if a daemon up to 0.2.0 has answered `INIT`. It has asked for fewer features, and has switched INTERRUPT off.
+    /// False if a daemon up to 0.2.0 has answered `INIT`. It has asked for fewer features, and has
+    /// switched INTERRUPT off.
     #[serde(skip)]
     pub(crate) is_recent: bool,
 }
@@ -45,11 +47,18 @@ impl Greeting {
     pub(crate) fn of(config: &KernelConfig) -> Greeting {
         let version = config.kernel_abi();
         let flags = (config.capabilities() | InitFlags::FUSE_INIT_EXT).bits();
-        Greeting { version: (version.0, version.1), flags, is_recent: true }
+        Greeting {
+            version: (version.0, version.1),
+            flags,
+            is_recent: true,
+        }
     }
 
     pub(crate) fn abilities(self, device: &Device) -> Abilities {
-        Abilities { expires: self.flags & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0, prunes: device.can_prune() }
+        Abilities {
+            expires: self.flags & InitFlags::FUSE_HAS_EXPIRE_ONLY.bits() != 0,
+            prunes: device.can_prune(),
+        }
     }
 
     /// Whether the kernel can send requests a second time, as Linux can since 6.9.
@@ -61,19 +70,49 @@ impl Greeting {
     fn encode(self) -> Vec<u8> {
         let mut words = [0; 26];
         words[..2].copy_from_slice(&[26 * 4, FUSE_INIT]);
-        words[10..15].copy_from_slice(&[self.version.0, self.version.1, u32::MAX, self.flags as u32, (self.flags >> 32) as u32]);
+        words[10..15].copy_from_slice(&[
+            self.version.0,
+            self.version.1,
+            u32::MAX,
+            self.flags as u32,
+            (self.flags >> 32) as u32,
+        ]);
         words.into_iter().flat_map(u32::to_ne_bytes).collect()
     }
 
     /// Makes a session that reads from a socket until [`Replay::run`].
-    pub(crate) fn resume<F: Filesystem>(self, fs: F, fuse: OwnedFd, config: Config) -> io::Result<(Session<F>, Replay)> {
-        let (kernel, socket) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        let (mut kernel, unread, readers) = (File::from(kernel), Device::new(socket.try_clone()?), config.n_threads.unwrap_or(1));
+    pub(crate) fn resume<F: Filesystem>(
+        self,
+        fs: F,
+        fuse: OwnedFd,
+        config: Config,
+    ) -> io::Result<(Session<F>, Replay)> {
+        let (kernel, socket) = socketpair(
+            AddressFamily::Unix,
+            SockType::SeqPacket,
+            None,
+            SockFlag::SOCK_CLOEXEC,
+        )?;
+        let (mut kernel, unread, readers) = (
+            File::from(kernel),
+            Device::new(socket.try_clone()?),
+            config.n_threads.unwrap_or(1),
+        );
         kernel.write_all(&self.encode())?;
         let session = Session::from_fd(fs, socket, SessionACL::All, config)?;
         let _reply = kernel.read(&mut [0; REPLY_BYTES])?;
         let (number, _owner) = (session.as_fd().as_raw_fd(), session.notifier());
-        Ok((session, Replay { kernel, unread, fuse: fuse.into(), readers, number, _owner }))
+        Ok((
+            session,
+            Replay {
+                kernel,
+                unread,
+                fuse: fuse.into(),
+                readers,
+                number,
+                _owner,
+            },
+        ))
     }
 }
 
@@ -90,11 +129,25 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// Gives the session these requests, and then connects it to the kernel. The session must be running if there are any.
-    pub(crate) fn run(self, requests: &[Unanswered], has_ended: impl Fn() -> bool) -> io::Result<()> {
-        let Replay { mut kernel, unread, mut fuse, readers, number, _owner } = self;
+    /// Gives the session these requests, and then connects it to the kernel. The session must be
+    /// running if there are any.
+    pub(crate) fn run(
+        self,
+        requests: &[Unanswered],
+        has_ended: impl Fn() -> bool,
+    ) -> io::Result<()> {
+        let Replay {
+            mut kernel,
+            unread,
+            mut fuse,
+            readers,
+            number,
+            _owner,
+        } = self;
         for batch in requests.chunks(BATCH) {
-            batch.iter().try_for_each(|request| kernel.write_all(&request.encode()))?;
+            batch
+                .iter()
+                .try_for_each(|request| kernel.write_all(&request.encode()))?;
             while unread.has_requests_within(Duration::ZERO) {
                 if has_ended() {
                     return Ok(());
@@ -102,8 +155,8 @@ impl Replay {
                 std::thread::sleep(POLL);
             }
         }
-        // SAFETY: both descriptors are open, and the session keeps owning its number. Each call of its threads reaches either
-        // the socket or the kernel.
+        // SAFETY: both descriptors are open, and the session keeps owning its number. Each call of
+        // its threads reaches either the socket or the kernel.
         Errno::result(unsafe { libc::dup3(fuse.as_raw_fd(), number, libc::O_CLOEXEC) })?;
         // A thread that waits for the socket notices the change only after another request.
         (0..readers).try_for_each(|_| kernel.write_all(&Unanswered::nothing().encode()))?;
@@ -116,7 +169,11 @@ impl Replay {
                 // This fails only if the caller or the mount is gone.
                 Ok(length) => _ = fuse.write(&reply[..length]),
                 // The socket has ended with unread requests. That error comes before the replies.
-                Err(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::Interrupted) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::ConnectionReset | ErrorKind::Interrupted
+                    ) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -1,6 +1,8 @@
-//! The requests that a daemon can leave to its successor, as the kernel has sent them (include/uapi/linux/fuse.h).
+//! The requests that a daemon can leave to its successor, as the kernel has sent them
+//! (include/uapi/linux/fuse.h).
 //!
-//! The kernel takes a reply from any process that has the descriptor through which the request came.
+//! The kernel takes a reply from any process that has the descriptor through which the request
+//! came.
 //!
 //! Invariant: a second execution of such a request has the effect of one.
 //!
@@ -23,33 +25,67 @@ pub struct Unanswered([u64; 5], [u64; 6]);
 
 /// Two fields of 32 bits that follow each other.
 fn pair(first: u32, second: u32) -> u64 {
-    let (high, low) = if cfg!(target_endian = "big") { (first, second) } else { (second, first) };
+    let (high, low) = if cfg!(target_endian = "big") {
+        (first, second)
+    } else {
+        (second, first)
+    };
     u64::from(high) << 32 | u64::from(low)
 }
 
 impl Unanswered {
     fn new(opcode: u32, number: u64, arguments: [u64; 6]) -> Unanswered {
-        Unanswered([pair(size_of::<Unanswered>() as u32, opcode), number, 0, 0, 0], arguments)
+        Unanswered(
+            [
+                pair(size_of::<Unanswered>() as u32, opcode),
+                number,
+                0,
+                0,
+                0,
+            ],
+            arguments,
+        )
     }
 
     fn of(opcode: u32, request: &Request, node: INodeNo, arguments: [u64; 6]) -> Unanswered {
         let mut new = Unanswered::new(opcode, request.request_id().0, arguments);
-        let [user, group] = [request.uid(), request.gid()].map(|id| id.unwrap_or(FUSE_INVALID_UIDGID));
+        let [user, group] =
+            [request.uid(), request.gid()].map(|id| id.unwrap_or(FUSE_INVALID_UIDGID));
         new.0[2..].copy_from_slice(&[node.0, pair(user, group), pair(request.pid(), 0)]);
         new
     }
 
-    fn attributes(opcode: u32, request: &Request, node: INodeNo, handle: Option<FileHandle>) -> Unanswered {
-        let arguments = [pair(handle.is_some().into(), 0), handle.map_or(0, |handle| handle.0), 0, 0, 0, 0];
+    fn attributes(
+        opcode: u32,
+        request: &Request,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+    ) -> Unanswered {
+        let arguments = [
+            pair(handle.is_some().into(), 0),
+            handle.map_or(0, |handle| handle.0),
+            0,
+            0,
+            0,
+            0,
+        ];
         Unanswered::of(opcode, request, node, arguments)
     }
 
-    pub(crate) fn getattr(request: &Request, node: INodeNo, handle: Option<FileHandle>) -> Unanswered {
+    pub(crate) fn getattr(
+        request: &Request,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+    ) -> Unanswered {
         Unanswered::attributes(FUSE_GETATTR, request, node, handle)
     }
 
     /// It lacks the flags and the mask, which the daemon ignores.
-    pub(crate) fn statx(request: &Request, node: INodeNo, handle: Option<FileHandle>) -> Unanswered {
+    pub(crate) fn statx(
+        request: &Request,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+    ) -> Unanswered {
         Unanswered::attributes(FUSE_STATX, request, node, handle)
     }
 
@@ -61,13 +97,24 @@ impl Unanswered {
         (space, range, typ): (LockSpace, LockRange, i32),
     ) -> Unanswered {
         let flags = u32::from(space == LockSpace::Flock);
-        let arguments = [handle.0, owner.0, range.start, range.end, pair(typ.cast_unsigned(), pid), pair(flags, 0)];
+        let arguments = [
+            handle.0,
+            owner.0,
+            range.start,
+            range.end,
+            pair(typ.cast_unsigned(), pid),
+            pair(flags, 0),
+        ];
         Unanswered::of(FUSE_SETLKW, request, node, arguments)
     }
 
     /// The news that a signal has reached this request's caller. The kernel sends it only once.
     pub(crate) fn interrupt(&self) -> Unanswered {
-        Unanswered::new(FUSE_INTERRUPT, self.id().0 | 1, [self.id().0, 0, 0, 0, 0, 0])
+        Unanswered::new(
+            FUSE_INTERRUPT,
+            self.id().0 | 1,
+            [self.id().0, 0, 0, 0, 0, 0],
+        )
     }
 
     /// A request that does nothing, and gets no reply.
@@ -80,6 +127,10 @@ impl Unanswered {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        self.0.iter().chain(&self.1).flat_map(|word| word.to_ne_bytes()).collect()
+        self.0
+            .iter()
+            .chain(&self.1)
+            .flat_map(|word| word.to_ne_bytes())
+            .collect()
     }
 }

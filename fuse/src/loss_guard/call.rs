@@ -15,7 +15,8 @@ use std::sync::Arc;
 pub(crate) enum Source {
     /// A thread, in a system call.
     Thread(Thread),
-    /// The same, in a call that returns only when its change is durable. No loss can undo such a call.
+    /// The same, in a call that returns only when its change is durable. No loss can undo such a
+    /// call.
     Synchronous(Thread),
     /// The programs that have stored into the file's pages.
     Mappings,
@@ -39,7 +40,8 @@ impl Call {
         (!matches!(self.source, Source::Mappings)).then(|| self.actors[0].process)
     }
 
-    /// Whether the change may be older than the last time that this node was declared dead, and its program is dead as well.
+    /// Whether the change may be older than the last time that this node was declared dead, and its
+    /// program is dead as well.
     fn is_late(&self) -> bool {
         if self.calm.is_some() && self.calm == self.loss_guard.calm_since() {
             return false;
@@ -47,7 +49,10 @@ impl Call {
         let is_late = match self.source {
             // An asynchronous write can outlive its thread, and arrive when that is gone.
             Source::Thread(thread) | Source::Synchronous(thread) => thread.fate() != Fate::Alive,
-            Source::Mappings => self.loss_guard.has_dead_mapper(self.ino) && !self.loss_guard.are_pages_spared(self.ino),
+            Source::Mappings => {
+                self.loss_guard.has_dead_mapper(self.ino)
+                    && !self.loss_guard.are_pages_spared(self.ino)
+            }
         };
         if is_late {
             // The kernel sends only some of a dead program's requests at a time.
@@ -68,8 +73,15 @@ impl Author for Call {
 
     fn may_commit(&self) -> bool {
         let is_blocked = match self.source {
-            Source::Mappings => self.loss_guard.losses().refuses_pages(self.ino, &self.actors, Ticks::now),
-            Source::Thread(_) | Source::Synchronous(_) => self.loss_guard.losses().refuses_change(&self.actors[0], Ticks::now),
+            Source::Mappings => {
+                self.loss_guard
+                    .losses()
+                    .refuses_pages(self.ino, &self.actors, Ticks::now)
+            }
+            Source::Thread(_) | Source::Synchronous(_) => self
+                .loss_guard
+                .losses()
+                .refuses_change(&self.actors[0], Ticks::now),
         };
         !is_blocked && !self.is_late()
     }
@@ -79,31 +91,60 @@ impl Author for Call {
     }
 
     fn committed(&self, objects: &[ObjectId], mark: CommitMark) {
-        let mut others: SmallVec<_> = super::inodes(objects).filter(|ino| *ino != self.ino).collect();
+        let mut others: SmallVec<_> = super::inodes(objects)
+            .filter(|ino| *ino != self.ino)
+            .collect();
         others.sort_unstable();
         others.dedup();
         let (outdates, mut pending) = (*self.outdates.lock(), self.loss_guard.pending.lock());
         for actor in &self.actors {
-            let seen =
-                outdates.map(|(ino, generation)| Seen { ino, generation, program: actor.program, is_replaced: ino != self.ino });
+            let seen = outdates.map(|(ino, generation)| Seen {
+                ino,
+                generation,
+                program: actor.program,
+                is_replaced: ino != self.ino,
+            });
             let needs_no_block = matches!(self.source, Source::Synchronous(_)) || actor.is_driver;
-            let (author, seen) = if needs_no_block { (None, None) } else { (actor.session, seen) };
-            pending.add(Change { ino: self.ino, others: others.clone(), author, seen, is_of_driver: actor.is_driver }, mark);
+            let (author, seen) = if needs_no_block {
+                (None, None)
+            } else {
+                (actor.session, seen)
+            };
+            pending.add(
+                Change {
+                    ino: self.ino,
+                    others: others.clone(),
+                    author,
+                    seen,
+                    is_of_driver: actor.is_driver,
+                },
+                mark,
+            );
         }
     }
 }
 
 impl LossGuard {
-    /// Returns the author of a call that may change a file, or the names in a directory. A call that changes the file's contents
-    /// has its `generation`.
+    /// Returns the author of a call that may change a file, or the names in a directory. A call
+    /// that changes the file's contents has its `generation`.
     ///
     /// # Errors
     /// `Refused` if the source may change nothing.
-    pub(crate) async fn admit(self: &Arc<Self>, source: Source, ino: Ino, generation: Option<u64>) -> Result<Call, FsError> {
+    pub(crate) async fn admit(
+        self: &Arc<Self>,
+        source: Source,
+        ino: Ino,
+        generation: Option<u64>,
+    ) -> Result<Call, FsError> {
         let calm = self.calm_since();
         let threads: SmallVec<[Thread; 1]> = match source {
             Source::Thread(thread) | Source::Synchronous(thread) => [thread].into(),
-            Source::Mappings => self.mappers.lock().of(ino.0).map(|(mapper, _)| Thread(mapper.process)).collect(),
+            Source::Mappings => self
+                .mappers
+                .lock()
+                .of(ino.0)
+                .map(|(mapper, _)| Thread(mapper.process))
+                .collect(),
         };
         let mut actors: SmallVec<[Arc<Actor>; 1]> = SmallVec::new();
         for thread in threads {
@@ -117,7 +158,18 @@ impl LossGuard {
             Box::pin(self.look()).await;
         }
         let outdates = Mutex::new(generation.map(|generation| (ino, generation)));
-        let call = Call { loss_guard: self.clone(), ino, source, actors, outdates, calm };
-        if call.may_commit() { Ok(call) } else { Err(FsError::Refused) }
+        let call = Call {
+            loss_guard: self.clone(),
+            ino,
+            source,
+            actors,
+            outdates,
+            calm,
+        };
+        if call.may_commit() {
+            Ok(call)
+        } else {
+            Err(FsError::Refused)
+        }
     }
 }

@@ -1,5 +1,6 @@
-//! Remembers the control groups whose calls the mount has refused. A service can exit at its first error, before any search in
-//! `/proc` has seen it, and the daemon must still be able to start it again.
+//! Remembers the control groups whose calls the mount has refused. A service can exit at its first
+//! error, before any search in `/proc` has seen it, and the daemon must still be able to start it
+//! again.
 
 use crate::caller::{Actor, Program};
 use foldhash::HashMap;
@@ -25,7 +26,11 @@ impl RefusedGroups {
             self.paths.clear();
         }
         // In a group of version 1, a program is a session. The kernel uses its id again.
-        match actor.control_group.as_ref().filter(|path| Program::of_group(path).is_some()) {
+        match actor
+            .control_group
+            .as_ref()
+            .filter(|path| Program::of_group(path).is_some())
+        {
             Some(path) => self.paths.insert(actor.program, path.clone()),
             None => self.paths.remove(&actor.program),
         };

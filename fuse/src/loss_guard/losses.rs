@@ -1,4 +1,5 @@
-//! The losses of one mount, and the calls that they refuse. A crash, a cut-off and a refused page all end here.
+//! The losses of one mount, and the calls that they refuse. A crash, a cut-off and a refused page
+//! all end here.
 //!
 //! | what is lost | who gets `EIO` | until |
 //! |---|---|---|
@@ -11,9 +12,12 @@
 //! | any change of an inode | the next `fsync`, and that of each handle that could write | it has got the error, or the service that lost the contents has started afresh |
 //!
 //! Invariants:
-//! - Only an acknowledgement ends a refusal earlier. It leaves the handles spoiled, and the reports of `fsync` due.
-//! - The mount state mirrors the table, except for the refusals so far. So a new daemon gives a session its `BLOCKED_TIME` again.
-//! - Open handles and running processes limit the entries. The disk limits the reports, and `WITNESSES_MAX` the witnesses.
+//! - Only an acknowledgement ends a refusal earlier. It leaves the handles spoiled, and the reports
+//!   of `fsync` due.
+//! - The mount state mirrors the table, except for the refusals so far. So a new daemon gives a
+//!   session its `BLOCKED_TIME` again.
+//! - Open handles and running processes limit the entries. The disk limits the reports, and
+//!   `WITNESSES_MAX` the witnesses.
 //!
 //! Excludes: the clock and `/proc`. The caller passes in what they say.
 
@@ -28,7 +32,8 @@ use fuser::FileHandle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A script that checks its calls stops within this time, and a server that ignores errors continues after it.
+/// A script that checks its calls stops within this time, and a server that ignores errors
+/// continues after it.
 pub(super) const BLOCKED_TIME: Ticks = Ticks(1000);
 /// Above this many pairs of file and witness, a further witness can open no file for reading.
 const WITNESSES_MAX: usize = 1 << 17;
@@ -44,7 +49,8 @@ pub(super) enum Subject {
 
 #[derive(Debug)]
 pub(crate) struct Losses {
-    /// By handle: its file, and the program that has opened it, or has last taken a lock through it.
+    /// By handle: its file, and the program that has opened it, or has last taken a lock through
+    /// it.
     open: HashMap<u64, (Ino, Program)>,
     /// The handles that fail, each with whether it keeps others from opening its file.
     spoiled: Mirrored<(Ino, u64), bool>,
@@ -63,7 +69,8 @@ pub(crate) struct Losses {
     pub(crate) groups: RefusedGroups,
     /// The services whose witnesses of a file have all ended, while the file's report is due.
     afresh: BTreeSet<(Ino, Program)>,
-    /// The services whose synchronous write has failed in a crash, until the file's report is due. They are no witnesses.
+    /// The services whose synchronous write has failed in a crash, until the file's report is due.
+    /// They are no witnesses.
     interrupted: BTreeSet<(Ino, Program)>,
     /// The inodes whose loss no `fsync` has reported.
     pub(crate) reports: Mirrored<Ino, Report>,
@@ -78,29 +85,51 @@ impl Losses {
     pub(super) fn new(mount_state: &Arc<MountState>) -> Losses {
         Losses {
             open: HashMap::default(),
-            spoiled: Mirrored::new(mount_state, |(ino, handle), is_shared| Fact::Spoiled { node: ino.0, handle, is_shared }),
-            witnesses: Mirrored::new(mount_state, |(ino, program), (at, generation)| Fact::Witness {
-                ino,
-                generation,
-                program,
-                at,
+            spoiled: Mirrored::new(mount_state, |(ino, handle), is_shared| Fact::Spoiled {
+                node: ino.0,
+                handle,
+                is_shared,
             }),
-            locks: Mirrored::new(mount_state, |(program, handle), ino| Fact::LostLock { ino, handle, program }),
-            sessions: Mirrored::new(mount_state, |session, (at, ino)| Fact::Blocked { session: session.0, at: at.0, ino }),
+            witnesses: Mirrored::new(mount_state, |(ino, program), (at, generation)| {
+                Fact::Witness {
+                    ino,
+                    generation,
+                    program,
+                    at,
+                }
+            }),
+            locks: Mirrored::new(mount_state, |(program, handle), ino| Fact::LostLock {
+                ino,
+                handle,
+                program,
+            }),
+            sessions: Mirrored::new(mount_state, |session, (at, ino)| Fact::Blocked {
+                session: session.0,
+                at: at.0,
+                ino,
+            }),
             errors: BTreeMap::new(),
-            processes: Mirrored::new(mount_state, |process, (at, ino)| Fact::Untold { process, at, ino }),
+            processes: Mirrored::new(mount_state, |process, (at, ino)| Fact::Untold {
+                process,
+                at,
+                ino,
+            }),
             refused: BTreeSet::new(),
             groups: RefusedGroups::default(),
             afresh: BTreeSet::new(),
             interrupted: BTreeSet::new(),
-            reports: Mirrored::new(mount_state, |ino, report| Fact::Unreported { ino: ino.0, report }),
+            reports: Mirrored::new(mount_state, |ino, report| Fact::Unreported {
+                ino: ino.0,
+                report,
+            }),
             owed: Mirrored::new(mount_state, |handle, ()| Fact::Owes { handle }),
             are_acknowledged: false,
             mount_state: mount_state.clone(),
         }
     }
 
-    /// Takes over the table of the previous daemon. An older one leaves facts that it does not know, also when they have ended.
+    /// Takes over the table of the previous daemon. An older one leaves facts that it does not
+    /// know, also when they have ended.
     pub(super) fn restore(&mut self, facts: &[Fact]) {
         for &fact in facts {
             if let Fact::Open { handle, node } = fact {
@@ -109,16 +138,33 @@ impl Losses {
         }
         for &fact in facts {
             match fact {
-                Fact::Holder { handle, .. } | Fact::Spoiled { handle, .. } | Fact::LostLock { handle, .. }
+                Fact::Holder { handle, .. }
+                | Fact::Spoiled { handle, .. }
+                | Fact::LostLock { handle, .. }
                     if !self.open.contains_key(&handle) =>
                 {
                     self.mount_state.erase(fact);
                 }
                 Fact::Holder { handle, program } => self.hold(handle, program),
-                Fact::Spoiled { node, handle, is_shared } => self.spoiled.insert((Ino(node), handle), is_shared),
-                Fact::Witness { ino, generation, program, at } => self.witnesses.insert((ino, program), (at, generation)),
-                Fact::LostLock { ino, handle, program } => self.locks.insert((program, handle), ino),
-                Fact::Blocked { session, at, ino } => self.sessions.insert(SessionId(session), (Ticks(at), ino)),
+                Fact::Spoiled {
+                    node,
+                    handle,
+                    is_shared,
+                } => self.spoiled.insert((Ino(node), handle), is_shared),
+                Fact::Witness {
+                    ino,
+                    generation,
+                    program,
+                    at,
+                } => self.witnesses.insert((ino, program), (at, generation)),
+                Fact::LostLock {
+                    ino,
+                    handle,
+                    program,
+                } => self.locks.insert((program, handle), ino),
+                Fact::Blocked { session, at, ino } => {
+                    self.sessions.insert(SessionId(session), (Ticks(at), ino))
+                }
                 Fact::Untold { process, at, ino } => self.processes.insert(process, (at, ino)),
                 Fact::Unreported { ino, report } => self.reports.insert(Ino(ino), report),
                 Fact::Owes { handle } => self.owed.insert(handle, ()),
@@ -140,9 +186,16 @@ impl Losses {
 
     /// A program takes a lock through a handle.
     pub(crate) fn hold(&mut self, handle: u64, program: Program) {
-        if let Some((_, holder)) = self.open.get_mut(&handle).filter(|(_, holder)| *holder != program) {
+        if let Some((_, holder)) = self
+            .open
+            .get_mut(&handle)
+            .filter(|(_, holder)| *holder != program)
+        {
             self.mount_state.note(Fact::Holder { handle, program });
-            self.mount_state.erase(Fact::Holder { handle, program: std::mem::replace(holder, program) });
+            self.mount_state.erase(Fact::Holder {
+                handle,
+                program: std::mem::replace(holder, program),
+            });
         }
     }
 
@@ -152,26 +205,44 @@ impl Losses {
         self.mount_state.erase(Fact::Holder { handle, program });
         self.locks.remove(&(program, handle));
         self.owed.remove(&handle);
-        (self.spoiled.remove(&(ino, handle)).is_none() && handles::reads(FileHandle(handle))).then_some(program)
+        (self.spoiled.remove(&(ino, handle)).is_none() && handles::reads(FileHandle(handle)))
+            .then_some(program)
     }
 
     fn handles(&self, is_wanted: impl Fn(Ino, FileHandle) -> bool) -> Vec<(Ino, u64, Program)> {
-        let all = self.open.iter().map(|(handle, (ino, program))| (*ino, *handle, *program));
-        all.filter(|(ino, handle, _)| is_wanted(*ino, FileHandle(*handle))).collect()
+        let all = self
+            .open
+            .iter()
+            .map(|(handle, (ino, program))| (*ino, *handle, *program));
+        all.filter(|(ino, handle, _)| is_wanted(*ino, FileHandle(*handle)))
+            .collect()
     }
 
-    /// The calls with these facts of `Pending` were lost at this time. Returns the files that have lost contents.
+    /// The calls with these facts of `Pending` were lost at this time. Returns the files that have
+    /// lost contents.
     pub(super) fn add(&mut self, facts: &[Fact], at: Ticks) -> BTreeSet<Ino> {
         let (mut unsaved, mut files) = (BTreeSet::new(), BTreeMap::new());
         for &fact in facts {
             match fact {
-                Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } => _ = unsaved.insert(Ino(ino)),
-                Fact::Author { ino, session, at: lived } => {
+                Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } => {
+                    _ = unsaved.insert(Ino(ino))
+                }
+                Fact::Author {
+                    ino,
+                    session,
+                    at: lived,
+                } => {
                     // An older daemon has noted when the session lived.
-                    self.sessions.insert(SessionId(session), (at.min(Ticks(lived)), Ino(ino)));
+                    self.sessions
+                        .insert(SessionId(session), (at.min(Ticks(lived)), Ino(ino)));
                     self.errors.remove(&SessionId(session));
                 }
-                Fact::Seen(Seen { ino, generation, program, is_replaced }) => {
+                Fact::Seen(Seen {
+                    ino,
+                    generation,
+                    program,
+                    is_replaced,
+                }) => {
                     self.add_witness(ino, generation, program, at);
                     files.extend((!is_replaced).then_some((ino, generation)));
                 }
@@ -188,18 +259,24 @@ impl Losses {
                 self.interrupted.insert((ino, program));
             }
         }
-        // A database depends on the name of its file as well. And an older daemon has not noted which files have new contents.
-        for (ino, ..) in self.handles(|ino, handle| handles::reads_and_writes(handle) && unsaved.contains(&ino)) {
+        // A database depends on the name of its file as well. And an older daemon has not noted
+        // which files have new contents.
+        for (ino, ..) in
+            self.handles(|ino, handle| handles::reads_and_writes(handle) && unsaved.contains(&ino))
+        {
             files.entry(ino).or_default();
         }
         self.spoil(&files, at);
         files.into_keys().collect()
     }
 
-    /// These files have lost contents. Each has its generation, or 0. Returns whether that is news to a handle that could write.
+    /// These files have lost contents. Each has its generation, or 0. Returns whether that is news
+    /// to a handle that could write.
     pub(super) fn spoil(&mut self, files: &BTreeMap<Ino, u64>, at: Ticks) -> bool {
         let mut is_news = false;
-        for (ino, handle, program) in self.handles(|ino, handle| handles::reads(handle) && files.contains_key(&ino)) {
+        for (ino, handle, program) in
+            self.handles(|ino, handle| handles::reads(handle) && files.contains_key(&ino))
+        {
             let is_shared = handles::reads_and_writes(FileHandle(handle));
             is_news |= is_shared && self.spoiled.get(&(ino, handle)) != Some(&true);
             self.spoiled.insert((ino, handle), is_shared);
@@ -211,7 +288,11 @@ impl Losses {
     fn add_witness(&mut self, ino: Ino, generation: u64, program: Program, at: Ticks) {
         // Such a witness would never end.
         if program != Program::UNKNOWN {
-            let (ino, generation) = if self.witnesses.len() < WITNESSES_MAX { (ino, generation) } else { (ANY, 0) };
+            let (ino, generation) = if self.witnesses.len() < WITNESSES_MAX {
+                (ino, generation)
+            } else {
+                (ANY, 0)
+            };
             self.witnesses.insert((ino, program), (at, generation));
         }
     }
@@ -219,21 +300,33 @@ impl Losses {
     /// Makes handles fail, although their files have lost no contents.
     pub(super) fn spoil_handles(&mut self, is_wanted: impl Fn(Ino, FileHandle) -> bool) {
         for (ino, handle, _) in self.handles(is_wanted) {
-            self.spoiled.insert((ino, handle), self.spoiled.get(&(ino, handle)) == Some(&true));
+            self.spoiled.insert(
+                (ino, handle),
+                self.spoiled.get(&(ino, handle)) == Some(&true),
+            );
         }
     }
 
     /// A file's handles up to the number `last` belong to a generation that is gone.
     pub(super) fn retire(&mut self, file: Ino, last: u64) {
-        for (ino, handle, _) in self.handles(|ino, handle| ino == file && handles::number(handle) <= last) {
+        for (ino, handle, _) in
+            self.handles(|ino, handle| ino == file && handles::number(handle) <= last)
+        {
             self.spoiled.insert((ino, handle), false);
         }
     }
 
-    /// The locks that came through a handle are lost. `locker` counts if an older daemon has opened the handle.
+    /// The locks that came through a handle are lost. `locker` counts if an older daemon has opened
+    /// the handle.
     pub(super) fn lose_lock(&mut self, handle: u64, locker: Program) {
-        let Some(&(ino, holder)) = self.open.get(&handle) else { return };
-        let program = if holder == Program::UNKNOWN { locker } else { holder };
+        let Some(&(ino, holder)) = self.open.get(&handle) else {
+            return;
+        };
+        let program = if holder == Program::UNKNOWN {
+            locker
+        } else {
+            holder
+        };
         self.hold(handle, program);
         self.locks.insert((program, handle), ino);
     }
@@ -243,16 +336,26 @@ impl Losses {
         self.are_acknowledged = false;
         self.afresh.retain(|(ino, _)| !files.contains(ino));
         // The write's own error has told these of the loss.
-        self.afresh.extend(self.interrupted.iter().filter(|(ino, _)| files.contains(ino)));
+        self.afresh.extend(
+            self.interrupted
+                .iter()
+                .filter(|(ino, _)| files.contains(ino)),
+        );
         self.interrupted.retain(|(ino, _)| !files.contains(ino));
-        for (_, handle, _) in self.handles(|ino, handle| handles::is_direct(handle) && files.contains(&ino)) {
+        for (_, handle, _) in
+            self.handles(|ino, handle| handles::is_direct(handle) && files.contains(&ino))
+        {
             self.owed.insert(handle, ());
         }
     }
 
     /// A file has no contents any more, so no program can see older ones.
     pub(crate) fn emptied(&mut self, ino: Ino) {
-        let ended = Vec::from_iter(self.witnesses.range((ino, Program(0))..=(ino, Program(u64::MAX))).map(|(key, _)| *key));
+        let ended = Vec::from_iter(
+            self.witnesses
+                .range((ino, Program(0))..=(ino, Program(u64::MAX)))
+                .map(|(key, _)| *key),
+        );
         ended.iter().for_each(|key| _ = self.witnesses.remove(key));
     }
 
@@ -263,7 +366,9 @@ impl Losses {
         self.locks.retain(|_, _| false);
         self.sessions.retain(|_, _| false);
         self.processes.retain(|_, _| false);
-        Vec::from_iter(self.spoiled.keys().copied()).into_iter().for_each(|handle| self.spoiled.insert(handle, false));
+        Vec::from_iter(self.spoiled.keys().copied())
+            .into_iter()
+            .for_each(|handle| self.spoiled.insert(handle, false));
         (self.errors, self.refused) = Default::default();
     }
 
@@ -273,15 +378,20 @@ impl Losses {
 
     /// The spoiled handles of a file.
     pub(super) fn spoiled_of(&self, ino: Ino) -> impl Iterator<Item = (u64, bool)> {
-        self.spoiled.range((ino, 0)..=(ino, u64::MAX)).map(|((_, handle), is_shared)| (*handle, *is_shared))
+        self.spoiled
+            .range((ino, 0)..=(ino, u64::MAX))
+            .map(|((_, handle), is_shared)| (*handle, *is_shared))
     }
 
     /// Whether a handle fails. That counts as a refusal.
     pub(super) fn refuses_handle(&mut self, ino: Ino, handle: u64) -> bool {
         let is_spoiled = self.spoiled.contains_key(&(ino, handle));
         if let Some(&(_, program)) = self.open.get(&handle).filter(|_| is_spoiled) {
-            let reason =
-                if self.locks.contains_key(&(program, handle)) { BlockReason::LostLock } else { BlockReason::SpoiledFile };
+            let reason = if self.locks.contains_key(&(program, handle)) {
+                BlockReason::LostLock
+            } else {
+                BlockReason::SpoiledFile
+            };
             self.refused.insert((reason, program));
             self.groups.refuse_program(program);
         }
@@ -290,16 +400,28 @@ impl Losses {
 
     /// The programs that must end before an actor can open a file for reading.
     pub(super) fn in_the_way(&self, actor: &Actor, ino: Ino, generation: u64) -> Vec<Program> {
-        let has_seen = |key| self.witnesses.get(&key).is_some_and(|(_, lost)| [0, generation].contains(lost));
-        let own = actor.programs().filter(|program| has_seen((ino, *program)) || has_seen((ANY, *program)));
+        let has_seen = |key| {
+            self.witnesses
+                .get(&key)
+                .is_some_and(|(_, lost)| [0, generation].contains(lost))
+        };
+        let own = actor
+            .programs()
+            .filter(|program| has_seen((ino, *program)) || has_seen((ANY, *program)));
         let shared = self.spoiled_of(ino).filter(|(_, is_shared)| *is_shared);
-        own.chain(shared.filter_map(|(handle, _)| Some(self.open.get(&handle)?.1))).collect()
+        own.chain(shared.filter_map(|(handle, _)| Some(self.open.get(&handle)?.1)))
+            .collect()
     }
 
     /// Whether an actor may not open a file for reading. That counts as a refusal.
     pub(super) fn refuses_open(&mut self, actor: &Actor, ino: Ino, generation: u64) -> bool {
         let programs = self.in_the_way(actor, ino, generation);
-        if programs.iter().filter(|program| self.refused.insert((BlockReason::SpoiledFile, **program))).count() > 0 {
+        if programs
+            .iter()
+            .filter(|program| self.refused.insert((BlockReason::SpoiledFile, **program)))
+            .count()
+            > 0
+        {
             let (process, control_group) = (actor.process, actor.control_group.as_deref());
             tracing::warn!(process, control_group, %ino, "a process cannot read a file that has lost data; see 'pulsar losses'");
         }
@@ -309,103 +431,207 @@ impl Losses {
         !programs.is_empty()
     }
 
-    /// Whether an actor's service was a witness of a file or was `interrupted`, and no witness is left. The answer is `true`
-    /// only once.
+    /// Whether an actor's service was a witness of a file or was `interrupted`, and no witness is
+    /// left. The answer is `true` only once.
     pub(crate) fn starts_afresh(&mut self, actor: &Actor, ino: Ino) -> bool {
-        let has_witness = self.witnesses.range((ino, Program(0))..=(ino, Program(u64::MAX))).next().is_some();
+        let has_witness = self
+            .witnesses
+            .range((ino, Program(0))..=(ino, Program(u64::MAX)))
+            .next()
+            .is_some();
         !has_witness && self.afresh.remove(&(ino, actor.program))
     }
 
     fn lost_lock(&self, actor: &Actor) -> Option<Program> {
-        actor.programs().find(|program| self.locks.range((*program, 0)..=(*program, u64::MAX)).next().is_some())
+        actor.programs().find(|program| {
+            self.locks
+                .range((*program, 0)..=(*program, u64::MAX))
+                .next()
+                .is_some()
+        })
     }
 
     fn blocked_session(&self, actor: &Actor) -> Option<SessionId> {
-        actor.session.filter(|session| self.sessions.contains_key(session))
+        actor
+            .session
+            .filter(|session| self.sessions.contains_key(session))
     }
 
     /// Whether `refuses_change` would refuse.
     pub(super) fn blocks_caller(&self, actor: &Actor) -> bool {
-        self.lost_lock(actor).is_some() || self.blocked_session(actor).is_some() || self.processes.contains_key(&actor.process)
+        self.lost_lock(actor).is_some()
+            || self.blocked_session(actor).is_some()
+            || self.processes.contains_key(&actor.process)
     }
 
     /// Whether an actor may change nothing. That counts as a refusal.
     pub(super) fn refuses_change(&mut self, actor: &Actor, now: impl FnOnce() -> Ticks) -> bool {
         let (lock, session) = (self.lost_lock(actor), self.blocked_session(actor));
-        self.refused.extend(lock.map(|program| (BlockReason::LostLock, program)));
+        self.refused
+            .extend(lock.map(|program| (BlockReason::LostLock, program)));
         if let Some(session) = session {
-            self.errors.entry(session).or_insert_with(|| (now(), BTreeSet::new())).1.insert(actor.process);
+            self.errors
+                .entry(session)
+                .or_insert_with(|| (now(), BTreeSet::new()))
+                .1
+                .insert(actor.process);
         }
-        let is_refused = self.processes.remove(&actor.process).is_some() || lock.is_some() || session.is_some();
+        let is_refused =
+            self.processes.remove(&actor.process).is_some() || lock.is_some() || session.is_some();
         if is_refused {
             self.groups.refuse_actor(actor);
         }
         is_refused
     }
 
-    /// Whether the pages of a file must go, which these actors have mapped. That counts as a refusal. It spoils the file for all
-    /// its users, so an undone call is a reason only if it has blocked them all.
-    pub(super) fn refuses_pages(&mut self, ino: Ino, mappers: &[Arc<Actor>], now: impl Fn() -> Ticks) -> bool {
+    /// Whether the pages of a file must go, which these actors have mapped. That counts as a
+    /// refusal. It spoils the file for all its users, so an undone call is a reason only if it has
+    /// blocked them all.
+    pub(super) fn refuses_pages(
+        &mut self,
+        ino: Ino,
+        mappers: &[Arc<Actor>],
+        now: impl Fn() -> Ticks,
+    ) -> bool {
         let living = || mappers.iter().filter(|mapper| mapper.session.is_some());
-        let is_stranger = |holder: Program| holder != Program::UNKNOWN && living().all(|mapper| mapper.program != holder);
+        let is_stranger = |holder: Program| {
+            holder != Program::UNKNOWN && living().all(|mapper| mapper.program != holder)
+        };
         let are_all_blocked = || {
             living().all(|mapper| self.blocked_session(mapper).is_some())
-                && !self.handles(|file, handle| file == ino && handles::reads_and_writes(handle)).iter().any(|h| is_stranger(h.2))
+                && !self
+                    .handles(|file, handle| file == ino && handles::reads_and_writes(handle))
+                    .iter()
+                    .any(|h| is_stranger(h.2))
         };
-        let must_go = living().any(|mapper| self.lost_lock(mapper).is_some()) || living().next().is_some() && are_all_blocked();
-        must_go && living().filter(|mapper| self.refuses_change(mapper, &now)).count() > 0
+        let must_go = living().any(|mapper| self.lost_lock(mapper).is_some())
+            || living().next().is_some() && are_all_blocked();
+        must_go
+            && living()
+                .filter(|mapper| self.refuses_change(mapper, &now))
+                .count()
+                > 0
     }
 
     /// All who would get a refusal, each with an inode and with whether it has got one.
     pub(super) fn subjects(&self) -> BTreeMap<(Subject, BlockReason), (Option<Ino>, bool)> {
-        let by_files = self.witnesses.keys().map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino));
-        let by_locks = self.locks.iter().map(|((program, _), ino)| (BlockReason::LostLock, *program, *ino));
-        let shared =
-            self.spoiled.iter().filter(|(_, is_shared)| **is_shared).filter_map(|((_, handle), _)| self.open.get(handle));
-        let programs = by_files.chain(by_locks).chain(shared.map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino)));
-        let programs = programs
-            .map(|(reason, program, ino)| (Subject::Program(program), reason, ino, self.refused.contains(&(reason, program))));
-        let sessions = self.sessions.iter().map(|(session, (_, ino))| {
-            (Subject::Program((*session).into()), BlockReason::UndoneChange, *ino, self.errors.contains_key(session))
+        let by_files = self
+            .witnesses
+            .keys()
+            .map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino));
+        let by_locks = self
+            .locks
+            .iter()
+            .map(|((program, _), ino)| (BlockReason::LostLock, *program, *ino));
+        let shared = self
+            .spoiled
+            .iter()
+            .filter(|(_, is_shared)| **is_shared)
+            .filter_map(|((_, handle), _)| self.open.get(handle));
+        let programs = by_files
+            .chain(by_locks)
+            .chain(shared.map(|(ino, program)| (BlockReason::SpoiledFile, *program, *ino)));
+        let programs = programs.map(|(reason, program, ino)| {
+            (
+                Subject::Program(program),
+                reason,
+                ino,
+                self.refused.contains(&(reason, program)),
+            )
         });
-        let processes =
-            self.processes.iter().map(|(pid, (_, ino))| (Subject::Process(*pid), BlockReason::UndoneChange, *ino, false));
+        let sessions = self.sessions.iter().map(|(session, (_, ino))| {
+            (
+                Subject::Program((*session).into()),
+                BlockReason::UndoneChange,
+                *ino,
+                self.errors.contains_key(session),
+            )
+        });
+        let processes = self.processes.iter().map(|(pid, (_, ino))| {
+            (
+                Subject::Process(*pid),
+                BlockReason::UndoneChange,
+                *ino,
+                false,
+            )
+        });
         let all = programs.chain(sessions).chain(processes);
-        all.map(|(subject, reason, ino, was_refused)| ((subject, reason), ((ino != ANY).then_some(ino), was_refused))).collect()
+        all.map(|(subject, reason, ino, was_refused)| {
+            (
+                (subject, reason),
+                ((ino != ANY).then_some(ino), was_refused),
+            )
+        })
+        .collect()
     }
 
     /// Whether `tidy` can end anything.
     pub(super) fn has_subjects(&self) -> bool {
-        !(self.witnesses.is_empty() && self.sessions.is_empty() && self.processes.is_empty() && self.refused.is_empty())
+        !(self.witnesses.is_empty()
+            && self.sessions.is_empty()
+            && self.processes.is_empty()
+            && self.refused.is_empty())
     }
 
     /// The sessions whose time is over.
     pub(super) fn expired(&self, now: Ticks) -> Vec<SessionId> {
-        self.errors.iter().filter(|(_, (first, _))| first.0 + BLOCKED_TIME.0 <= now.0).map(|(session, _)| *session).collect()
+        self.errors
+            .iter()
+            .filter(|(_, (first, _))| first.0 + BLOCKED_TIME.0 <= now.0)
+            .map(|(session, _)| *session)
+            .collect()
     }
 
     /// Unblocks a session whose time has expired. `members` are its processes, each with its start.
     pub(super) fn expire(&mut self, session: SessionId, members: &[(u32, Ticks)]) {
         // A new loss may have blocked the session again.
-        let Some(((_, told), &(at, ino))) = self.errors.remove(&session).zip(self.sessions.get(&session)) else { return };
-        for (process, _) in members.iter().filter(|(process, started)| *started <= at && !told.contains(process)) {
+        let Some(((_, told), &(at, ino))) = self
+            .errors
+            .remove(&session)
+            .zip(self.sessions.get(&session))
+        else {
+            return;
+        };
+        for (process, _) in members
+            .iter()
+            .filter(|(process, started)| *started <= at && !told.contains(process))
+        {
             self.processes.insert(*process, (at, ino));
         }
         self.sessions.remove(&session);
     }
 
-    /// Forgets those who have ended. `since` has the start of each subject that runs, as it was at the time `seen`.
+    /// Forgets those who have ended. `since` has the start of each subject that runs, as it was at
+    /// the time `seen`.
     pub(super) fn tidy(&mut self, since: &BTreeMap<Subject, Option<Ticks>>, seen: Ticks) {
-        let lives =
-            |subject, at: Ticks| at >= seen || since.get(&subject).is_none_or(|since| since.is_some_and(|since| since <= at));
-        let ended = self.witnesses.iter().filter(|((_, program), (at, _))| !lives(Subject::Program(*program), *at));
-        self.afresh.extend(ended.map(|(key, _)| *key).filter(|(_, program)| program.is_group()));
-        self.afresh.retain(|(ino, _)| self.reports.contains_key(ino));
-        self.witnesses.retain(|(_, program), (at, _)| lives(Subject::Program(program), at));
-        self.sessions.retain(|session, (at, _)| lives(Subject::Program(session.into()), at));
-        self.processes.retain(|process, (at, _)| lives(Subject::Process(process), at));
-        self.errors.retain(|session, _| self.sessions.contains_key(session));
+        let lives = |subject, at: Ticks| {
+            at >= seen
+                || since
+                    .get(&subject)
+                    .is_none_or(|since| since.is_some_and(|since| since <= at))
+        };
+        let ended = self
+            .witnesses
+            .iter()
+            .filter(|((_, program), (at, _))| !lives(Subject::Program(*program), *at));
+        self.afresh.extend(
+            ended
+                .map(|(key, _)| *key)
+                .filter(|(_, program)| program.is_group()),
+        );
+        self.afresh
+            .retain(|(ino, _)| self.reports.contains_key(ino));
+        self.witnesses
+            .retain(|(_, program), (at, _)| lives(Subject::Program(program), at));
+        self.sessions
+            .retain(|session, (at, _)| lives(Subject::Program(session.into()), at));
+        self.processes
+            .retain(|process, (at, _)| lives(Subject::Process(process), at));
+        self.errors
+            .retain(|session, _| self.sessions.contains_key(session));
         let subjects = self.subjects();
-        self.refused.retain(|(reason, program)| subjects.contains_key(&(Subject::Program(*program), *reason)));
+        self.refused.retain(|(reason, program)| {
+            subjects.contains_key(&(Subject::Program(*program), *reason))
+        });
     }
 }

@@ -1,7 +1,7 @@
 //! The processes that may store into the kernel's pages of a file.
 //!
-//! The write-back of a page does not name these processes. But the kernel reads the page in the name of the thread that first
-//! touches it.
+//! The write-back of a page does not name these processes. But the kernel reads the page in the
+//! name of the thread that first touches it.
 //!
 //! Invariants:
 //! - A process stays until it is gone, or until the handle of its mapping is released.
@@ -32,8 +32,16 @@ pub(super) struct Mapper {
 
 impl Mapper {
     pub(super) fn fact(self) -> Fact {
-        let Mapper { node, handle, process } = self;
-        Fact::Mapper { node, handle, process }
+        let Mapper {
+            node,
+            handle,
+            process,
+        } = self;
+        Fact::Mapper {
+            node,
+            handle,
+            process,
+        }
     }
 }
 
@@ -43,7 +51,8 @@ pub(super) struct Mappers {
     all: BTreeMap<Mapper, u64>,
     /// By file: see [`Fact::Stamp`].
     pub(super) stamps: Mirrored<u64, (i64, u32)>,
-    /// By file: the last death of this node after which the stamp was checked, and whether the file still had it.
+    /// By file: the last death of this node after which the stamp was checked, and whether the file
+    /// still had it.
     pub(super) verdicts: BTreeMap<u64, (u64, bool)>,
     /// Handles and threads.
     seen: LruCache<(u64, u32), ()>,
@@ -53,7 +62,13 @@ pub(super) struct Mappers {
 impl Mappers {
     pub(super) fn new(mount_state: Arc<MountState>) -> Mappers {
         let stamps = Mirrored::new(&mount_state, |node, changed| Fact::Stamp { node, changed });
-        Mappers { all: BTreeMap::new(), stamps, verdicts: BTreeMap::new(), seen: LruCache::new(THREADS_MAX), mount_state }
+        Mappers {
+            all: BTreeMap::new(),
+            stamps,
+            verdicts: BTreeMap::new(),
+            seen: LruCache::new(THREADS_MAX),
+            mount_state,
+        }
     }
 
     /// Whether a thread reads pages through a handle for the first time.
@@ -79,8 +94,21 @@ impl Mappers {
 
     /// The mappers of a file, each with its number from `add`.
     pub(super) fn of(&self, node: u64) -> impl Iterator<Item = (Mapper, u64)> {
-        let (first, last) = (Mapper { node, handle: 0, process: 0 }, Mapper { node, handle: u64::MAX, process: u32::MAX });
-        self.all.range(first..=last).map(|(mapper, deaths)| (*mapper, *deaths))
+        let (first, last) = (
+            Mapper {
+                node,
+                handle: 0,
+                process: 0,
+            },
+            Mapper {
+                node,
+                handle: u64::MAX,
+                process: u32::MAX,
+            },
+        );
+        self.all
+            .range(first..=last)
+            .map(|(mapper, deaths)| (*mapper, *deaths))
     }
 
     pub(super) fn all(&self) -> Vec<Mapper> {
@@ -88,7 +116,11 @@ impl Mappers {
     }
 
     pub(super) fn released(&mut self, node: u64, handle: u64) {
-        let ended: Vec<Mapper> = self.of(node).map(|(mapper, _)| mapper).filter(|mapper| mapper.handle == handle).collect();
+        let ended: Vec<Mapper> = self
+            .of(node)
+            .map(|(mapper, _)| mapper)
+            .filter(|mapper| mapper.handle == handle)
+            .collect();
         ended.into_iter().for_each(|mapper| self.remove(mapper));
     }
 }
@@ -101,11 +133,32 @@ mod tests {
     fn mappers_end_with_their_handle() {
         let mount_state = Arc::new(MountState::create().unwrap());
         let mut mappers = Mappers::new(mount_state.clone());
-        let other = Mapper { node: 8, handle: 1, process: 1 };
-        (0..2 * PER_FILE_MAX as u32).for_each(|process| mappers.add(Mapper { node: 7, handle: 2, process }, 0));
-        [3, 4].into_iter().for_each(|deaths| mappers.add(other, deaths));
-        assert_eq!((mappers.of(7).count(), mappers.of(8).collect()), (PER_FILE_MAX, vec![(other, 3)]));
+        let other = Mapper {
+            node: 8,
+            handle: 1,
+            process: 1,
+        };
+        (0..2 * PER_FILE_MAX as u32).for_each(|process| {
+            mappers.add(
+                Mapper {
+                    node: 7,
+                    handle: 2,
+                    process,
+                },
+                0,
+            )
+        });
+        [3, 4]
+            .into_iter()
+            .for_each(|deaths| mappers.add(other, deaths));
+        assert_eq!(
+            (mappers.of(7).count(), mappers.of(8).collect()),
+            (PER_FILE_MAX, vec![(other, 3)])
+        );
         mappers.released(7, 2);
-        assert_eq!((mappers.all(), mount_state.facts()), (vec![other], vec![other.fact()]));
+        assert_eq!(
+            (mappers.all(), mount_state.facts()),
+            (vec![other], vec![other.fact()])
+        );
     }
 }

@@ -1,16 +1,19 @@
 //! Keeps programs from building on what a crash or a cut-off has taken from them.
 //!
-//! **Losses.** A loss undoes calls that have returned, and their programs still run. They would read old data back, or rely on a
-//! lock directory that they no longer have. So `pending` notes who knows of each call until that is durable. A loss moves these
-//! notes into the mount's table (`losses`), which decides about each further call.
+//! **Losses.** A loss undoes calls that have returned, and their programs still run. They would
+//! read old data back, or rely on a lock directory that they no longer have. So `pending` notes who
+//! knows of each call until that is durable. A loss moves these notes into the mount's table
+//! (`losses`), which decides about each further call.
 //!
-//! **Late changes.** When a node is declared dead, a program on another node can take over the work of a program here. If the
-//! program here is killed, its waiting calls and its mapped pages would still overwrite the new work. So the mount is *wary* for
-//! a while after its return, and looks for a kill before each commit. Pages that a living program shares must go only if another
-//! node has changed their file.
+//! **Late changes.** When a node is declared dead, a program on another node can take over the work
+//! of a program here. If the program here is killed, its waiting calls and its mapped pages would
+//! still overwrite the new work. So the mount is *wary* for a while after its return, and looks for
+//! a kill before each commit. Pages that a living program shares must go only if another node has
+//! changed their file.
 //!
 //! Invariants:
-//! - The disk reports commits and losses under one lock. So the table has a loss before any commit that follows it.
+//! - The disk reports commits and losses under one lock. So the table has a loss before any commit
+//!   that follows it.
 //! - While the mount is calm, a change, an open or a lock costs a known thread one system call.
 //! - A loss never blocks kernel threads, or callers that the daemon cannot see.
 //!
@@ -47,12 +50,18 @@ use std::time::Duration;
 const TEND: Duration = Duration::from_millis(250);
 /// Every so many rounds of `TEND` the loss guard looks at the processes.
 const SURVEY_ROUNDS: u64 = 4;
-/// The mount stays wary for this many rounds of `TEND` in which the node can write. By then the kernel has written back all older
-/// pages (`Invalidator::refresh`).
+/// The mount stays wary for this many rounds of `TEND` in which the node can write. By then the
+/// kernel has written back all older pages (`Invalidator::refresh`).
 const WARY_ROUNDS: u32 = 20;
 
 pub(super) fn inodes(objects: &[ObjectId]) -> impl Iterator<Item = Ino> {
-    objects.iter().filter_map(|object| if let ObjectId::Inode(ino) = object { Some(Ino(*ino)) } else { None })
+    objects.iter().filter_map(|object| {
+        if let ObjectId::Inode(ino) = object {
+            Some(Ino(*ino))
+        } else {
+            None
+        }
+    })
 }
 
 /// The loss guard of one mount. It names a file by its inode, which is also the kernel's number.
@@ -72,7 +81,11 @@ pub(crate) struct LossGuard {
 }
 
 impl LossGuard {
-    pub(super) fn new(mount_state: &Arc<MountState>, pending: &Arc<Mutex<Pending>>, is_service: IsService) -> LossGuard {
+    pub(super) fn new(
+        mount_state: &Arc<MountState>,
+        pending: &Arc<Mutex<Pending>>,
+        is_service: IsService,
+    ) -> LossGuard {
         pending.lock().add_mount_state(mount_state);
         LossGuard {
             pending: pending.clone(),
@@ -107,22 +120,37 @@ impl LossGuard {
         self.spoiling(|losses| losses.restore(facts));
         for &fact in facts {
             match fact {
-                Fact::Mapper { node, handle, process } => self.mappers.lock().add(Mapper { node, handle, process }, 0),
+                Fact::Mapper {
+                    node,
+                    handle,
+                    process,
+                } => self.mappers.lock().add(
+                    Mapper {
+                        node,
+                        handle,
+                        process,
+                    },
+                    0,
+                ),
                 Fact::Stamp { node, changed } => self.mappers.lock().stamps.insert(node, changed),
                 _ => {}
             }
         }
     }
 
-    /// The calls with these facts of [`Pending`] were lost at this time. Returns the files that have lost contents.
+    /// The calls with these facts of [`Pending`] were lost at this time. Returns the files that
+    /// have lost contents.
     pub(super) fn undo(&self, facts: &[Fact], at: Ticks) -> BTreeSet<Ino> {
         self.spoiling(|losses| losses.add(facts, at))
     }
 
-    /// The disk is about to report the loss of the calls that the previous daemon had not made durable.
+    /// The disk is about to report the loss of the calls that the previous daemon had not made
+    /// durable.
     pub(super) fn inherit_loss(&self, facts: &[Fact]) {
         let inodes = facts.iter().filter_map(|fact| fact.unsaved()).map(Ino);
-        self.pending.lock().begin_loss(inodes, &facts.iter().copied().collect());
+        self.pending
+            .lock()
+            .begin_loss(inodes, &facts.iter().copied().collect());
     }
 
     /// The mount has refused pages of a file. Returns whether that is a new loss.
@@ -130,12 +158,18 @@ impl LossGuard {
         self.spoiling(|losses| losses.spoil(&[(ino, generation)].into(), Ticks::now()))
     }
 
-    /// This node has lost all locks on these files. `held` has the handles that had one, each with the process that took it.
+    /// This node has lost all locks on these files. `held` has the handles that had one, each with
+    /// the process that took it.
     pub(super) fn lose_locks(&self, files: &BTreeSet<Ino>, held: &[(FileHandle, LostLock)]) {
         self.spoiling(|losses| {
             losses.spoil_handles(|ino, _| files.contains(&ino));
             for (handle, lock) in held {
-                losses.lose_lock(handle.0, Thread(lock.pid).session().map_or(Program::UNKNOWN, Program::from));
+                losses.lose_lock(
+                    handle.0,
+                    Thread(lock.pid)
+                        .session()
+                        .map_or(Program::UNKNOWN, Program::from),
+                );
             }
         });
     }
@@ -161,7 +195,12 @@ impl LossGuard {
     }
 
     /// Whether an actor may open a file for reading.
-    pub(crate) async fn may_read(self: &Arc<Self>, actor: &Actor, ino: Ino, generation: u64) -> bool {
+    pub(crate) async fn may_read(
+        self: &Arc<Self>,
+        actor: &Actor,
+        ino: Ino,
+        generation: u64,
+    ) -> bool {
         if self.losses().in_the_way(actor, ino, generation).is_empty() {
             return true;
         }
@@ -179,7 +218,9 @@ impl LossGuard {
         // A loss must find the reader in one of the two tables.
         let mut pending = self.pending.lock();
         let reader = self.losses().released(handle.0);
-        reader.into_iter().for_each(|reader| pending.read(Ino(node), reader));
+        reader
+            .into_iter()
+            .for_each(|reader| pending.read(Ino(node), reader));
         drop(pending);
         self.mappers.lock().released(node, handle.0);
     }
@@ -207,11 +248,19 @@ impl LossGuard {
         }
     }
 
-    /// The kernel gets pages of a file for a thread, through a handle that allows stores. Returns whether the thread is new.
+    /// The kernel gets pages of a file for a thread, through a handle that allows stores. Returns
+    /// whether the thread is new.
     pub(super) fn mapped(&self, node: u64, handle: u64, thread: Thread) -> bool {
         let is_new = self.mappers.lock().is_new(handle, thread);
         if is_new && let Some(Thread(process)) = thread.process() {
-            self.mappers.lock().add(Mapper { node, handle, process }, self.deaths.load(SeqCst));
+            self.mappers.lock().add(
+                Mapper {
+                    node,
+                    handle,
+                    process,
+                },
+                self.deaths.load(SeqCst),
+            );
         }
         is_new
     }
@@ -222,42 +271,68 @@ impl LossGuard {
 
     pub(super) fn has_living_mapper(&self, ino: Ino) -> bool {
         let mappers = Vec::from_iter(self.mappers.lock().of(ino.0));
-        mappers.iter().any(|(mapper, _)| Thread(mapper.process).fate() == Fate::Alive)
+        mappers
+            .iter()
+            .any(|(mapper, _)| Thread(mapper.process).fate() == Fate::Alive)
     }
 
-    /// Takes a mapped file's time of change, before or after a change by this node. The first time after a death shows whether
-    /// another node has changed the file meanwhile.
+    /// Takes a mapped file's time of change, before or after a change by this node. The first time
+    /// after a death shows whether another node has changed the file meanwhile.
     pub(super) fn stamp(&self, ino: Ino, changed: Time) {
-        let (mut mappers, changed, deaths) = (self.mappers.lock(), (changed.seconds, changed.nanos), self.deaths.load(SeqCst));
+        let (mut mappers, changed, deaths) = (
+            self.mappers.lock(),
+            (changed.seconds, changed.nanos),
+            self.deaths.load(SeqCst),
+        );
         if mappers.of(ino.0).next().is_none() {
             return;
         }
-        if mappers.verdicts.get(&ino.0).is_none_or(|(death, _)| *death < deaths) {
+        if mappers
+            .verdicts
+            .get(&ino.0)
+            .is_none_or(|(death, _)| *death < deaths)
+        {
             let is_unchanged = mappers.stamps.get(&ino.0) == Some(&changed);
             mappers.verdicts.insert(ino.0, (deaths, is_unchanged));
         }
         // If the daemon crashes while it drops pages, the next one must drop the rest.
-        if mappers.verdicts[&ino.0].1 || self.calm_since().is_some() || !mappers.stamps.contains_key(&ino.0) {
+        if mappers.verdicts[&ino.0].1
+            || self.calm_since().is_some()
+            || !mappers.stamps.contains_key(&ino.0)
+        {
             // Two requests can overtake each other.
-            let newest = mappers.stamps.get(&ino.0).map_or(changed, |before| changed.max(*before));
+            let newest = mappers
+                .stamps
+                .get(&ino.0)
+                .map_or(changed, |before| changed.max(*before));
             mappers.stamps.insert(ino.0, newest);
         }
     }
 
-    /// Whether a living program needs the pages of a file, and no other node has changed it since this one was declared dead.
+    /// Whether a living program needs the pages of a file, and no other node has changed it since
+    /// this one was declared dead.
     fn are_pages_spared(&self, ino: Ino) -> bool {
-        let is_unchanged = self.mappers.lock().verdicts.get(&ino.0) == Some(&(self.deaths.load(SeqCst), true));
+        let is_unchanged =
+            self.mappers.lock().verdicts.get(&ino.0) == Some(&(self.deaths.load(SeqCst), true));
         is_unchanged && self.has_living_mapper(ino)
     }
 
-    /// Whether pages of a file may hold stores that a dead program made before this node was declared dead.
+    /// Whether pages of a file may hold stores that a dead program made before this node was
+    /// declared dead.
     fn has_dead_mapper(&self, ino: Ino) -> bool {
-        let (mappers, deaths): (Vec<_>, _) = (self.mappers.lock().of(ino.0).collect(), self.deaths.load(SeqCst));
-        let fates: Vec<(Fate, bool)> =
-            mappers.iter().map(|(mapper, came)| (Thread(mapper.process).fate(), *came < deaths)).collect();
-        // A process waits for its pages while it exits. Before Linux 6.16 it does not, if it has closed the file.
+        let (mappers, deaths): (Vec<_>, _) = (
+            self.mappers.lock().of(ino.0).collect(),
+            self.deaths.load(SeqCst),
+        );
+        let fates: Vec<(Fate, bool)> = mappers
+            .iter()
+            .map(|(mapper, came)| (Thread(mapper.process).fate(), *came < deaths))
+            .collect();
+        // A process waits for its pages while it exits. Before Linux 6.16 it does not, if it has
+        // closed the file.
         fates.contains(&(Fate::Killed, true))
-            || fates.contains(&(Fate::Gone, true)) && fates.iter().all(|(fate, _)| *fate != Fate::Alive)
+            || fates.contains(&(Fate::Gone, true))
+                && fates.iter().all(|(fate, _)| *fate != Fate::Alive)
     }
 
     /// The other nodes have declared this one dead, and have continued without it.
@@ -278,7 +353,11 @@ impl LossGuard {
 
     /// Counts a round in which this node can write.
     fn calm_down(&self) {
-        if self.wary.fetch_update(SeqCst, SeqCst, |rounds| rounds.checked_sub(1)).is_err() {
+        if self
+            .wary
+            .fetch_update(SeqCst, SeqCst, |rounds| rounds.checked_sub(1))
+            .is_err()
+        {
             let all = self.mappers.lock().all();
             all.into_iter()
                 .filter(|mapper| !Thread(mapper.process).exists())
@@ -297,7 +376,11 @@ impl LossGuard {
             }
             if round % SURVEY_ROUNDS == 0 {
                 self.actors.forget();
-                if self.losses().has_subjects() && survey.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
+                if self.losses().has_subjects()
+                    && survey
+                        .as_ref()
+                        .is_none_or(tokio::task::JoinHandle::is_finished)
+                {
                     let loss_guard = self.clone();
                     survey = Some(tokio::spawn(async move { loss_guard.survey().await }));
                 }

@@ -1,10 +1,13 @@
-//! The calls of programs that are not durable yet, and what their loss would mean. All mounts of a file system share this table.
+//! The calls of programs that are not durable yet, and what their loss would mean. All mounts of a
+//! file system share this table.
 //!
-//! The disk has more unsaved than this: the clean-up after a durable call, and the work of upkeep. No program would miss those.
+//! The disk has more unsaved than this: the clean-up after a durable call, and the work of upkeep.
+//! No program would miss those.
 //!
 //! Invariants:
 //! - A call stays until it is durable. Later calls by others do not keep it.
-//! - The state of each mount has the facts of all calls. So a crash and a cut-off give `Losses::add` the same facts.
+//! - The state of each mount has the facts of all calls. So a crash and a cut-off give
+//!   `Losses::add` the same facts.
 //! - New calls wait while the table is full.
 
 use crate::caller::{Program, SessionId};
@@ -34,9 +37,19 @@ pub(super) struct Change {
 
 impl Change {
     fn facts(&self) -> impl Iterator<Item = Fact> {
-        let fact = |&Ino(ino): &Ino| if self.is_of_driver { Fact::UnsavedByDriver { ino } } else { Fact::Unsaved { ino } };
+        let fact = |&Ino(ino): &Ino| {
+            if self.is_of_driver {
+                Fact::UnsavedByDriver { ino }
+            } else {
+                Fact::Unsaved { ino }
+            }
+        };
         let unsaved = self.others.iter().chain([&self.ino]).map(fact);
-        let author = self.author.map(|session| Fact::Author { ino: self.ino.0, session: session.0, at: u64::MAX });
+        let author = self.author.map(|session| Fact::Author {
+            ino: self.ino.0,
+            session: session.0,
+            at: u64::MAX,
+        });
         // A crash between two facts must not leave a blocked session without a loss.
         unsaved.chain(author).chain(self.seen.map(Fact::Seen))
     }
@@ -57,7 +70,8 @@ pub(crate) struct Pending {
 
 impl Pending {
     pub(super) fn add_mount_state(&mut self, mount_state: &Arc<MountState>) {
-        self.mount_states.retain(|mount_state| mount_state.strong_count() > 0);
+        self.mount_states
+            .retain(|mount_state| mount_state.strong_count() > 0);
         self.mount_states.push(Arc::downgrade(mount_state));
         self.facts.keys().for_each(|fact| mount_state.note(*fact));
     }
@@ -76,59 +90,113 @@ impl Pending {
             let count = self.facts.entry(fact).or_default();
             *count += 1;
             if *count == 1 {
-                self.mount_states.iter().filter_map(Weak::upgrade).for_each(|mount_state| mount_state.note(fact));
+                self.mount_states
+                    .iter()
+                    .filter_map(Weak::upgrade)
+                    .for_each(|mount_state| mount_state.note(fact));
             }
         }
-        self.by_others.extend(change.others.iter().map(|other| (*other, change.clone())));
+        self.by_others
+            .extend(change.others.iter().map(|other| (*other, change.clone())));
         self.changes.insert(change, mark);
     }
 
     /// A program may have read the present contents of a file.
     pub(super) fn read(&mut self, ino: Ino, reader: Program) {
-        let newest = self.of(ino).filter_map(|(change, mark)| Some((*mark, change.seen.filter(|seen| seen.ino == ino)?))).max();
+        let newest = self
+            .of(ino)
+            .filter_map(|(change, mark)| Some((*mark, change.seen.filter(|seen| seen.ino == ino)?)))
+            .max();
         if let Some((mark, seen)) = newest.filter(|_| !self.is_full()) {
-            self.add(Change { ino, seen: Some(Seen { program: reader, ..seen }), ..Change::default() }, mark);
+            self.add(
+                Change {
+                    ino,
+                    seen: Some(Seen {
+                        program: reader,
+                        ..seen
+                    }),
+                    ..Change::default()
+                },
+                mark,
+            );
         }
     }
 
     fn remove(&mut self, change: &Change) {
         self.changes.remove(change);
-        change.others.iter().for_each(|other| _ = self.by_others.remove(&(*other, change.clone())));
-        for fact in SmallVec::<[Fact; 6]>::from_iter(change.facts()).into_iter().rev() {
+        change
+            .others
+            .iter()
+            .for_each(|other| _ = self.by_others.remove(&(*other, change.clone())));
+        for fact in SmallVec::<[Fact; 6]>::from_iter(change.facts())
+            .into_iter()
+            .rev()
+        {
             let count = self.facts.get_mut(&fact).expect("`add` has counted it");
             *count -= 1;
             if *count == 0 {
                 self.facts.remove(&fact);
-                self.mount_states.iter().filter_map(Weak::upgrade).for_each(|mount_state| mount_state.erase(fact));
+                self.mount_states
+                    .iter()
+                    .filter_map(Weak::upgrade)
+                    .for_each(|mount_state| mount_state.erase(fact));
             }
         }
     }
 
     fn of(&self, ino: Ino) -> impl Iterator<Item = (&Change, &CommitMark)> {
-        self.changes.range(Change { ino, ..Change::default() }..).take_while(move |(change, _)| change.ino == ino)
+        self.changes
+            .range(
+                Change {
+                    ino,
+                    ..Change::default()
+                }..,
+            )
+            .take_while(move |(change, _)| change.ino == ino)
     }
 
     /// The changes of an inode are durable, up to a mark.
     pub(crate) fn saved(&mut self, ino: Ino, until: CommitMark) {
-        let saved = Vec::from_iter(self.of(ino).filter(|(_, mark)| **mark <= until).map(|(change, _)| change.clone()));
+        let saved = Vec::from_iter(
+            self.of(ino)
+                .filter(|(_, mark)| **mark <= until)
+                .map(|(change, _)| change.clone()),
+        );
         saved.iter().for_each(|change| self.remove(change));
     }
 
     /// Like `saved`, and the inode's names are durable as well.
     pub(super) fn synced(&mut self, ino: Ino, until: CommitMark) {
         self.saved(ino, until);
-        let named = self.by_others.range((ino, Change::default())..).take_while(|(other, _)| *other == ino);
-        let saved = Vec::from_iter(named.map(|(_, change)| change).filter(|change| self.changes[*change] <= until).cloned());
+        let named = self
+            .by_others
+            .range((ino, Change::default())..)
+            .take_while(|(other, _)| *other == ino);
+        let saved = Vec::from_iter(
+            named
+                .map(|(_, change)| change)
+                .filter(|change| self.changes[*change] <= until)
+                .cloned(),
+        );
         saved.iter().for_each(|change| self.remove(change));
     }
 
     /// Whether a call that is not durable has changed an inode.
     pub(crate) fn has_changed(&self, ino: Ino) -> bool {
-        [Fact::Unsaved { ino: ino.0 }, Fact::UnsavedByDriver { ino: ino.0 }].iter().any(|fact| self.facts.contains_key(fact))
+        [
+            Fact::Unsaved { ino: ino.0 },
+            Fact::UnsavedByDriver { ino: ino.0 },
+        ]
+        .iter()
+        .any(|fact| self.facts.contains_key(fact))
     }
 
     /// These inodes are about to lose their calls, and those that a previous daemon has noted.
-    pub(crate) fn begin_loss(&mut self, inodes: impl Iterator<Item = Ino>, inherited: &HashSet<Fact>) {
+    pub(crate) fn begin_loss(
+        &mut self,
+        inodes: impl Iterator<Item = Ino>,
+        inherited: &HashSet<Fact>,
+    ) {
         let has = |fact| self.facts.contains_key(&fact) || inherited.contains(&fact);
         for Ino(ino) in inodes {
             if has(Fact::UnsavedByDriver { ino }) && !has(Fact::Unsaved { ino }) {
@@ -151,8 +219,21 @@ impl Pending {
     }
 
     pub(super) fn inodes(&self) -> Vec<Ino> {
-        let next = |last: &Ino| self.changes.range(Change { ino: Ino(last.0.checked_add(1)?), ..Change::default() }..).next();
-        std::iter::successors(self.changes.keys().next().map(|change| change.ino), |last| Some(next(last)?.0.ino)).collect()
+        let next = |last: &Ino| {
+            self.changes
+                .range(
+                    Change {
+                        ino: Ino(last.0.checked_add(1)?),
+                        ..Change::default()
+                    }..,
+                )
+                .next()
+        };
+        std::iter::successors(
+            self.changes.keys().next().map(|change| change.ino),
+            |last| Some(next(last)?.0.ino),
+        )
+        .collect()
     }
 }
 
@@ -163,7 +244,8 @@ mod tests {
     const DIR: Ino = Ino(5);
 
     fn pending() -> (Pending, Arc<MountState>) {
-        let (mut pending, mount_state) = (Pending::default(), Arc::new(MountState::create().unwrap()));
+        let (mut pending, mount_state) =
+            (Pending::default(), Arc::new(MountState::create().unwrap()));
         pending.add_mount_state(&mount_state);
         (pending, mount_state)
     }
@@ -181,7 +263,13 @@ mod tests {
         mount_state
             .facts()
             .into_iter()
-            .filter_map(|fact| if let Fact::Author { session, .. } = fact { Some(session) } else { None })
+            .filter_map(|fact| {
+                if let Fact::Author { session, .. } = fact {
+                    Some(session)
+                } else {
+                    None
+                }
+            })
             .collect()
     }
 
@@ -191,7 +279,14 @@ mod tests {
         pending.add(change(1, &[]), CommitMark(10));
         (11..20).for_each(|mark| pending.add(change(2, &[]), CommitMark(mark)));
         pending.saved(DIR, CommitMark(9));
-        assert_eq!((authors(&mount_state), pending.changes.len(), pending.inodes()), ([1, 2].into(), 2, vec![DIR]));
+        assert_eq!(
+            (
+                authors(&mount_state),
+                pending.changes.len(),
+                pending.inodes()
+            ),
+            ([1, 2].into(), 2, vec![DIR])
+        );
         pending.saved(DIR, CommitMark(18));
         assert_eq!(authors(&mount_state), [2].into());
         pending.saved(DIR, CommitMark(19));
@@ -206,7 +301,11 @@ mod tests {
         pending.synced(Ino(7), CommitMark(11));
         pending.synced(Ino(8), CommitMark(10));
         pending.saved(Ino(8), CommitMark::ALL);
-        assert_eq!(Vec::from_iter(mount_state.unsaved().into_keys()), [5, 8], "the second name came after its fsync began");
+        assert_eq!(
+            Vec::from_iter(mount_state.unsaved().into_keys()),
+            [5, 8],
+            "the second name came after its fsync began"
+        );
         pending.synced(Ino(8), CommitMark(11));
         assert_eq!(mount_state.facts(), []);
         // A removal, and then a new name.
@@ -221,11 +320,25 @@ mod tests {
     #[test]
     fn only_readers_of_unsaved_data_count() {
         let (mut pending, mount_state) = pending();
-        let seen = |program| Seen { ino: DIR, generation: 1, program: Program(program), is_replaced: false };
+        let seen = |program| Seen {
+            ino: DIR,
+            generation: 1,
+            program: Program(program),
+            is_replaced: false,
+        };
         pending.read(DIR, Program(1));
-        pending.add(Change { seen: Some(seen(2)), ..change(2, &[]) }, CommitMark(10));
+        pending.add(
+            Change {
+                seen: Some(seen(2)),
+                ..change(2, &[])
+            },
+            CommitMark(10),
+        );
         pending.read(DIR, Program(3));
-        assert_eq!([1, 2, 3].map(|program| mount_state.facts().contains(&Fact::Seen(seen(program)))), [false, true, true]);
+        assert_eq!(
+            [1, 2, 3].map(|program| mount_state.facts().contains(&Fact::Seen(seen(program)))),
+            [false, true, true]
+        );
         pending.saved(DIR, CommitMark(10));
         assert_eq!(mount_state.facts(), []);
     }
@@ -233,7 +346,8 @@ mod tests {
     #[test]
     fn distinct_calls_fill_the_table() {
         let mut pending = Pending::default();
-        (1..CHANGES_MAX as u32).for_each(|session| pending.add(change(session, &[]), CommitMark(1)));
+        (1..CHANGES_MAX as u32)
+            .for_each(|session| pending.add(change(session, &[]), CommitMark(1)));
         assert!(!pending.is_full());
         pending.add(change(1, &[7]), CommitMark(2));
         assert!(pending.is_full());

@@ -8,7 +8,8 @@ use fs::Ino;
 pub enum BlockReason {
     /// A loss has undone a change that had returned. The mount unblocks such a program by itself.
     UndoneChange,
-    /// The program could have seen data that a file has lost. It cannot use the file until it starts afresh.
+    /// The program could have seen data that a file has lost. It cannot use the file until it
+    /// starts afresh.
     SpoiledFile,
     /// The program has lost a lock. It can change nothing until it closes the lock's file.
     LostLock,
@@ -23,13 +24,16 @@ pub struct BlockedProgram {
     pub pid: u32,
     /// Its name, as the program itself has chosen it.
     pub name: String,
-    /// The path of its control group, such as `/system.slice/nginx.service`. `None` for the root and for the daemon's own group.
+    /// The path of its control group, such as `/system.slice/nginx.service`. `None` for the root
+    /// and for the daemon's own group.
     pub control_group: Option<String>,
     /// Why the mount refuses its calls.
     pub reason: BlockReason,
-    /// A file or directory that has lost changes, or the file of the lock. `None` if the mount does not know it.
+    /// A file or directory that has lost changes, or the file of the lock. `None` if the mount does
+    /// not know it.
     pub ino: Option<Ino>,
-    /// Whether the mount has refused a call for this reason, of this process or of one that belongs to the same program.
+    /// Whether the mount has refused a call for this reason, of this process or of one that belongs
+    /// to the same program.
     pub was_refused: bool,
 }
 
@@ -46,7 +50,11 @@ pub struct LostLock {
 
 impl LostLock {
     pub(crate) fn new(ino: Ino, pid: u32) -> LostLock {
-        LostLock { ino, pid, name: Thread(pid).program() }
+        LostLock {
+            ino,
+            pid,
+            name: Thread(pid).program(),
+        }
     }
 }
 

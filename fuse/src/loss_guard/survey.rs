@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The kernel sends the release of a handle only after `close` has returned. It arrives within this time.
+/// The kernel sends the release of a handle only after `close` has returned. It arrives within this
+/// time.
 const RELEASE_TIME: Duration = Duration::from_millis(10);
 
 /// The processes that the last survey has found.
@@ -23,7 +24,9 @@ impl LossGuard {
     /// Unblocks the sessions whose time is over, and forgets the programs that have ended.
     pub(super) async fn survey(self: &Arc<Self>) {
         let (loss_guard, mut elders) = (self.clone(), self.elders.clone().lock_owned().await);
-        let _ = tokio::task::spawn_blocking(move || loss_guard.survey_at(Ticks::now(), &mut elders)).await;
+        let _ =
+            tokio::task::spawn_blocking(move || loss_guard.survey_at(Ticks::now(), &mut elders))
+                .await;
     }
 
     /// Can wait for the mount.
@@ -39,10 +42,13 @@ impl LossGuard {
             let started = match subject {
                 Subject::Process(process) => Thread(process).started(),
                 Subject::Program(program) => {
-                    let oldest_process =
-                        known.get(&program).copied().filter(|oldest_process| oldest_process.is_still_in(program));
-                    let oldest_process =
-                        oldest_process.or_else(|| census.oldest_process(program)).or_else(|| second.oldest_process(program));
+                    let oldest_process = known
+                        .get(&program)
+                        .copied()
+                        .filter(|oldest_process| oldest_process.is_still_in(program));
+                    let oldest_process = oldest_process
+                        .or_else(|| census.oldest_process(program))
+                        .or_else(|| second.oldest_process(program));
                     elders.extend(oldest_process.map(|oldest_process| (program, oldest_process)));
                     oldest_process.map(|oldest_process| oldest_process.since)
                 }
@@ -50,7 +56,10 @@ impl LossGuard {
             since.insert(subject, started);
         }
         for session in expired {
-            let members = census.members(session.into()).iter().filter_map(|process| Some((process.0, process.started()?)));
+            let members = census
+                .members(session.into())
+                .iter()
+                .filter_map(|process| Some((process.0, process.started()?)));
             let members = Vec::from_iter(members);
             if !census.has_failed {
                 self.losses().expire(session, &members);
@@ -63,16 +72,34 @@ impl LossGuard {
 
     /// The processes whose calls the mount would refuse.
     pub(crate) fn blocked(&self) -> Vec<BlockedProgram> {
-        let (subjects, mut census, mut all) = (self.losses().subjects(), Census::default(), Vec::new());
+        let (subjects, mut census, mut all) =
+            (self.losses().subjects(), Census::default(), Vec::new());
         for ((subject, reason), (ino, was_refused)) in subjects {
             let members = match subject {
                 Subject::Process(process) => vec![Thread(process)],
                 Subject::Program(program) => census.members(program).to_vec(),
             };
-            all.extend(members.into_iter().filter(|process| process.fate() != Fate::Gone).filter_map(|process| {
-                let (session, name, control_group) = (process.session()?.0, process.program()?, process.reported_group());
-                Some(BlockedProgram { session, pid: process.0, name, control_group, reason, ino, was_refused })
-            }));
+            all.extend(
+                members
+                    .into_iter()
+                    .filter(|process| process.fate() != Fate::Gone)
+                    .filter_map(|process| {
+                        let (session, name, control_group) = (
+                            process.session()?.0,
+                            process.program()?,
+                            process.reported_group(),
+                        );
+                        Some(BlockedProgram {
+                            session,
+                            pid: process.0,
+                            name,
+                            control_group,
+                            reason,
+                            ino,
+                            was_refused,
+                        })
+                    }),
+            );
         }
         all
     }

@@ -18,11 +18,20 @@ struct Running(Child, Thread);
 impl Running {
     /// The script prints the id of a process when it is ready.
     fn script(script: &str) -> Running {
-        let script = format!("$| = 1; sub ready {{ print qq($$\\n); <STDIN>; exit }} {script}; <STDIN>");
+        let script =
+            format!("$| = 1; sub ready {{ print qq($$\\n); <STDIN>; exit }} {script}; <STDIN>");
         let mut command = Command::new("setsid");
-        let mut child =
-            command.args(["perl", "-MPOSIX", "-e", &script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let ready = BufReader::new(child.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        let mut child = command
+            .args(["perl", "-MPOSIX", "-e", &script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let ready = BufReader::new(child.stdout.take().unwrap())
+            .lines()
+            .next()
+            .unwrap()
+            .unwrap();
         Running(child, Thread(ready.parse().unwrap()))
     }
 
@@ -63,13 +72,26 @@ impl std::ops::Deref for Mount {
 impl Mount {
     fn with(mount_state: MountState) -> Mount {
         let (facts, mount_state) = (mount_state.facts(), Arc::new(mount_state));
-        let (loss_guard, handles) =
-            (Arc::new(LossGuard::new(&mount_state, &Arc::default(), Arc::new(|_| false))), Handles::new(mount_state.clone()));
+        let (loss_guard, handles) = (
+            Arc::new(LossGuard::new(
+                &mount_state,
+                &Arc::default(),
+                Arc::new(|_| false),
+            )),
+            Handles::new(mount_state.clone()),
+        );
         handles.restore(None, &facts);
         loss_guard.restore(&facts);
         loss_guard.undo(&facts, Ticks::now());
-        facts.into_iter().filter(|fact| fact.is_pending()).for_each(|fact| mount_state.erase(fact));
-        Mount { loss_guard, mount_state, handles }
+        facts
+            .into_iter()
+            .filter(|fact| fact.is_pending())
+            .for_each(|fact| mount_state.erase(fact));
+        Mount {
+            loss_guard,
+            mount_state,
+            handles,
+        }
     }
 
     fn cut_off(&self) {
@@ -90,7 +112,8 @@ impl Mount {
     }
 
     async fn reads(&self, thread: Thread) -> bool {
-        self.may_read(&*self.actor(thread).await, FILE, GENERATION).await
+        self.may_read(&*self.actor(thread).await, FILE, GENERATION)
+            .await
     }
 
     fn survey_after(&self, time: Ticks) {
@@ -98,15 +121,32 @@ impl Mount {
     }
 
     fn reasons(&self) -> Vec<(u32, BlockReason, Option<Ino>, bool)> {
-        self.blocked().into_iter().map(|program| (program.pid, program.reason, program.ino, program.was_refused)).collect()
+        self.blocked()
+            .into_iter()
+            .map(|program| {
+                (
+                    program.pid,
+                    program.reason,
+                    program.ino,
+                    program.was_refused,
+                )
+            })
+            .collect()
     }
 }
 
 /// Runs a call that changes the contents of `FILE`. `meanwhile` happens while it waits.
-async fn change_after(loss_guard: &Arc<LossGuard>, source: Source, meanwhile: impl FnOnce()) -> Result<(), FsError> {
+async fn change_after(
+    loss_guard: &Arc<LossGuard>,
+    source: Source,
+    meanwhile: impl FnOnce(),
+) -> Result<(), FsError> {
     let author = loss_guard.admit(source, FILE, Some(GENERATION)).await?;
     meanwhile();
-    author.may_commit().then(|| author.committed(&[FILE.object()], CommitMark(1))).ok_or(FsError::Refused)
+    author
+        .may_commit()
+        .then(|| author.committed(&[FILE.object()], CommitMark(1)))
+        .ok_or(FsError::Refused)
 }
 
 async fn passes(loss_guard: &Arc<LossGuard>, source: Source) -> bool {
@@ -116,7 +156,9 @@ async fn passes(loss_guard: &Arc<LossGuard>, source: Source) -> bool {
 /// Runs a call that changes only the attributes or the entries of `FILE`.
 async fn touch(loss_guard: &Arc<LossGuard>, source: Source, replaced: Option<Ino>) {
     let author = loss_guard.admit(source, FILE, None).await.unwrap();
-    replaced.into_iter().for_each(|ino| author.replaces(ino, GENERATION));
+    replaced
+        .into_iter()
+        .for_each(|ino| author.replaces(ino, GENERATION));
     author.committed(&[FILE.object()], CommitMark(1));
 }
 
@@ -139,9 +181,15 @@ async fn a_loss_blocks_only_its_authors() {
     assert!(passes(&loss_guard, Source::Synchronous(careful.thread())).await);
     touch(&loss_guard, careless.source(), None).await;
     assert!(passes(&loss_guard, unknown).await);
-    assert_eq!(change_after(&loss_guard, careless.source(), || loss_guard.cut_off()).await, Err(FsError::Refused));
+    assert_eq!(
+        change_after(&loss_guard, careless.source(), || loss_guard.cut_off()).await,
+        Err(FsError::Refused)
+    );
     assert!(passes(&loss_guard, careful.source()).await && passes(&loss_guard, unknown).await);
-    assert_eq!(loss_guard.reasons(), [(careless.0.id(), BlockReason::UndoneChange, Some(FILE), true)]);
+    assert_eq!(
+        loss_guard.reasons(),
+        [(careless.0.id(), BlockReason::UndoneChange, Some(FILE), true)]
+    );
     assert_eq!(loss_guard.blocked()[0].name, "perl");
     loss_guard.acknowledge();
     assert!(passes(&loss_guard, careless.source()).await);
@@ -153,7 +201,10 @@ async fn blocking_outlives_daemons_not_its_session() {
     assert!(passes(&first, program.source()).await);
     let last = after_crash(&after_crash(&after_crash(&first)));
     last.survey_after(Ticks(10 * BLOCKED_TIME.0));
-    assert!(!passes(&last, program.source()).await, "no time unblocks a session before its first refusal");
+    assert!(
+        !passes(&last, program.source()).await,
+        "no time unblocks a session before its first refusal"
+    );
     drop(program);
     last.survey_after(Ticks(1));
     assert_eq!(last.mount_state.facts(), []);
@@ -162,11 +213,16 @@ async fn blocking_outlives_daemons_not_its_session() {
 #[tokio::test]
 async fn a_later_session_is_not_blocked() {
     let (loss_guard, before, program) = (loss_guard(), Ticks::now().0 - 1, Running::start());
-    loss_guard.restore(&[Fact::Blocked { session: program.0.id(), at: before, ino: FILE }]);
+    loss_guard.restore(&[Fact::Blocked {
+        session: program.0.id(),
+        at: before,
+        ino: FILE,
+    }]);
     assert!(passes(&loss_guard, program.source()).await);
 }
 
-/// semantics.md: "The block ends 10 s after its first refusal, but each process that lived at the loss gets one error."
+/// semantics.md: "The block ends 10 s after its first refusal, but each process that lived at the
+/// loss gets one error."
 #[tokio::test]
 async fn blocking_ends_after_its_first_error() {
     let (loss_guard, program) = (loss_guard(), Running::script("fork or ready"));
@@ -179,19 +235,33 @@ async fn blocking_ends_after_its_first_error() {
     loss_guard.survey_after(BLOCKED_TIME);
     let loss_guard = after_crash(&loss_guard);
     assert!(passes(&loss_guard, program.source()).await);
-    assert_eq!([passes(&loss_guard, sleeper).await, passes(&loss_guard, sleeper).await], [false, true]);
+    assert_eq!(
+        [
+            passes(&loss_guard, sleeper).await,
+            passes(&loss_guard, sleeper).await
+        ],
+        [false, true]
+    );
 }
 
 /// semantics.md: "No program silently sees a file go back."
 #[tokio::test]
 async fn a_loss_spoils_its_file_for_witnesses() {
     for crashes in [false, true] {
-        let (mut loss_guard, [writer, reader, idle, stranger]) = (loss_guard(), [(); 4].map(|()| Running::start()));
-        let (read, log) =
-            (loss_guard.open(reader.thread(), FILE, O_RDONLY).await, loss_guard.open(writer.thread(), FILE, O_WRONLY).await);
-        let (both, other) =
-            (loss_guard.open(idle.thread(), FILE, O_RDWR).await, loss_guard.open(idle.thread(), OTHER, O_RDWR).await);
-        loss_guard.close(FILE, loss_guard.open(stranger.thread(), FILE, O_RDONLY).await);
+        let (mut loss_guard, [writer, reader, idle, stranger]) =
+            (loss_guard(), [(); 4].map(|()| Running::start()));
+        let (read, log) = (
+            loss_guard.open(reader.thread(), FILE, O_RDONLY).await,
+            loss_guard.open(writer.thread(), FILE, O_WRONLY).await,
+        );
+        let (both, other) = (
+            loss_guard.open(idle.thread(), FILE, O_RDWR).await,
+            loss_guard.open(idle.thread(), OTHER, O_RDWR).await,
+        );
+        loss_guard.close(
+            FILE,
+            loss_guard.open(stranger.thread(), FILE, O_RDONLY).await,
+        );
         assert!(passes(&loss_guard, writer.source()).await);
         loss_guard.close(FILE, read);
         if crashes {
@@ -200,18 +270,42 @@ async fn a_loss_spoils_its_file_for_witnesses() {
             loss_guard.cut_off();
         }
         assert!(
-            loss_guard.is_spoiled(FILE.0, both) && !loss_guard.is_spoiled(FILE.0, log) && !loss_guard.is_spoiled(OTHER.0, other)
+            loss_guard.is_spoiled(FILE.0, both)
+                && !loss_guard.is_spoiled(FILE.0, log)
+                && !loss_guard.is_spoiled(OTHER.0, other)
         );
-        assert!(!loss_guard.reads(stranger.thread()).await, "it could share memory with the idle program");
+        assert!(
+            !loss_guard.reads(stranger.thread()).await,
+            "it could share memory with the idle program"
+        );
         loss_guard.close(FILE, both);
         let loss_guard = after_crash(&loss_guard);
         loss_guard.survey_after(Ticks(1000 * BLOCKED_TIME.0));
-        for (program, reads) in [(&writer, false), (&reader, false), (&idle, false), (&stranger, true)] {
+        for (program, reads) in [
+            (&writer, false),
+            (&reader, false),
+            (&idle, false),
+            (&stranger, true),
+        ] {
             assert_eq!(loss_guard.reads(program.thread()).await, reads, "{crashes}");
-            assert_eq!(loss_guard.reasons().contains(&(program.0.id(), BlockReason::SpoiledFile, Some(FILE), true)), !reads);
+            assert_eq!(
+                loss_guard.reasons().contains(&(
+                    program.0.id(),
+                    BlockReason::SpoiledFile,
+                    Some(FILE),
+                    true
+                )),
+                !reads
+            );
         }
         assert!(
-            loss_guard.may_read(&*loss_guard.actor(writer.thread()).await, FILE, GENERATION + 1).await,
+            loss_guard
+                .may_read(
+                    &*loss_guard.actor(writer.thread()).await,
+                    FILE,
+                    GENERATION + 1
+                )
+                .await,
             "that is another file"
         );
         loss_guard.losses().emptied(FILE);
@@ -222,8 +316,10 @@ async fn a_loss_spoils_its_file_for_witnesses() {
 #[tokio::test]
 async fn only_lost_contents_stop_readers() {
     let (loss_guard, program) = (loss_guard(), Running::start());
-    let [read, replaced] =
-        [loss_guard.open(program.thread(), FILE, O_RDONLY).await, loss_guard.open(program.thread(), OTHER, O_RDONLY).await];
+    let [read, replaced] = [
+        loss_guard.open(program.thread(), FILE, O_RDONLY).await,
+        loss_guard.open(program.thread(), OTHER, O_RDONLY).await,
+    ];
     touch(&loss_guard, program.source(), Some(OTHER)).await;
     loss_guard.cut_off();
     assert!(
@@ -232,30 +328,59 @@ async fn only_lost_contents_stop_readers() {
             && loss_guard.reads(program.thread()).await
     );
     assert!(
-        !loss_guard.may_read(&*loss_guard.actor(program.thread()).await, OTHER, GENERATION).await,
+        !loss_guard
+            .may_read(
+                &*loss_guard.actor(program.thread()).await,
+                OTHER,
+                GENERATION
+            )
+            .await,
         "its name leads to old contents"
     );
 }
 
-/// PostgreSQL makes a session for each connection. A supervisor also makes sessions, but runs other programs in them.
+/// PostgreSQL makes a session for each connection. A supervisor also makes sessions, but runs other
+/// programs in them.
 #[tokio::test]
 async fn a_forked_session_belongs_to_its_parent() {
     let exec = "exec 'perl', '-e', '$| = 1; print qq($$\\n); <STDIN>'";
     for (child, parent_reads) in [("ready", false), (exec, true)] {
-        let (loss_guard, server) = (loss_guard(), Running::script(&format!("fork or do {{ setsid; {child} }}")));
+        let (loss_guard, server) = (
+            loss_guard(),
+            Running::script(&format!("fork or do {{ setsid; {child} }}")),
+        );
         assert!(passes(&loss_guard, Source::Thread(server.1)).await);
         loss_guard.cut_off();
-        assert_eq!((loss_guard.reads(server.1).await, loss_guard.reads(server.thread()).await), (false, parent_reads));
-        assert_eq!(Census::default().members(SessionId(server.1.0).into()).len(), 1);
+        assert_eq!(
+            (
+                loss_guard.reads(server.1).await,
+                loss_guard.reads(server.thread()).await
+            ),
+            (false, parent_reads)
+        );
+        assert_eq!(
+            Census::default()
+                .members(SessionId(server.1.0).into())
+                .len(),
+            1
+        );
     }
 }
 
 #[test]
 fn a_restarted_service_is_no_witness() {
     let (loss_guard, program) = (loss_guard(), Program(u64::MAX));
-    loss_guard.restore(&[Fact::Witness { ino: FILE, generation: 0, program, at: Ticks(50) }]);
+    loss_guard.restore(&[Fact::Witness {
+        ino: FILE,
+        generation: 0,
+        program,
+        at: Ticks(50),
+    }]);
     let stays = [50, 51].map(|since| {
-        loss_guard.losses().tidy(&[(Subject::Program(program), Some(Ticks(since)))].into(), Ticks(60));
+        loss_guard.losses().tidy(
+            &[(Subject::Program(program), Some(Ticks(since)))].into(),
+            Ticks(60),
+        );
         loss_guard.losses().has_subjects()
     });
     assert_eq!(stays, [true, false]);
@@ -265,8 +390,10 @@ fn a_restarted_service_is_no_witness() {
 #[tokio::test]
 async fn a_lost_lock_blocks_until_its_close() {
     let (loss_guard, job, waiter) = (loss_guard(), Running::start(), Running::start());
-    let (locked, waiting) =
-        (loss_guard.open(job.thread(), OTHER, O_RDONLY).await, loss_guard.open(waiter.thread(), OTHER, O_WRONLY).await);
+    let (locked, waiting) = (
+        loss_guard.open(job.thread(), OTHER, O_RDONLY).await,
+        loss_guard.open(waiter.thread(), OTHER, O_WRONLY).await,
+    );
     // The process that took the lock has ended, as `flock 9` does.
     let loss_guard = after_crash(&loss_guard);
     loss_guard.lose_locks(&[OTHER].into(), &[(locked, LostLock::new(OTHER, 0))]);
@@ -275,7 +402,10 @@ async fn a_lost_lock_blocks_until_its_close() {
     assert!(loss_guard.is_spoiled(OTHER.0, locked) && loss_guard.is_spoiled(OTHER.0, waiting));
     loss_guard.survey_after(Ticks(2 * BLOCKED_TIME.0));
     assert!(!passes(&loss_guard, job.source()).await);
-    assert_eq!(loss_guard.reasons(), [(job.0.id(), BlockReason::LostLock, Some(OTHER), true)]);
+    assert_eq!(
+        loss_guard.reasons(),
+        [(job.0.id(), BlockReason::LostLock, Some(OTHER), true)]
+    );
     let again = loss_guard.open(job.thread(), OTHER, O_RDWR).await;
     loss_guard.close(OTHER, locked);
     assert!(passes(&loss_guard, job.source()).await && !loss_guard.is_spoiled(OTHER.0, again));
@@ -284,14 +414,24 @@ async fn a_lost_lock_blocks_until_its_close() {
 #[tokio::test]
 async fn a_free_user_keeps_the_pages() {
     let (loss_guard, blocked, free) = (loss_guard(), Running::start(), Running::start());
-    let (mapped, shared) =
-        (loss_guard.open(blocked.thread(), FILE, O_RDWR).await, loss_guard.open(free.thread(), FILE, O_RDWR).await);
+    let (mapped, shared) = (
+        loss_guard.open(blocked.thread(), FILE, O_RDWR).await,
+        loss_guard.open(free.thread(), FILE, O_RDWR).await,
+    );
     loss_guard.mapped(FILE.0, mapped.0, blocked.thread());
-    loss_guard.restore(&[Fact::Blocked { session: blocked.0.id(), at: Ticks::now().0, ino: OTHER }]);
+    loss_guard.restore(&[Fact::Blocked {
+        session: blocked.0.id(),
+        at: Ticks::now().0,
+        ino: OTHER,
+    }]);
     assert!(passes(&loss_guard, Source::Mappings).await);
     loss_guard.close(FILE, shared);
     assert!(!passes(&loss_guard, Source::Mappings).await);
-    assert_eq!([(); 2].map(|()| loss_guard.drop_pages(FILE, GENERATION)), [true, false], "further pages are the same loss");
+    assert_eq!(
+        [(); 2].map(|()| loss_guard.drop_pages(FILE, GENERATION)),
+        [true, false],
+        "further pages are the same loss"
+    );
     loss_guard.acknowledge();
     assert!(loss_guard.is_spoiled(FILE.0, mapped) && loss_guard.reads(blocked.thread()).await);
 }
@@ -299,28 +439,55 @@ async fn a_free_user_keeps_the_pages() {
 #[tokio::test]
 async fn handles_of_a_retired_generation_fail() {
     let (loss_guard, nobody) = (loss_guard(), Thread(0));
-    let (old, other) = (loss_guard.open(nobody, FILE, O_RDWR).await, loss_guard.open(nobody, OTHER, O_RDWR).await);
+    let (old, other) = (
+        loss_guard.open(nobody, FILE, O_RDWR).await,
+        loss_guard.open(nobody, OTHER, O_RDWR).await,
+    );
     loss_guard.drop_pages(FILE, 0);
-    let (last, new) = (loss_guard.handles.last_opened(), loss_guard.open(nobody, FILE, O_RDWR).await);
+    let (last, new) = (
+        loss_guard.handles.last_opened(),
+        loss_guard.open(nobody, FILE, O_RDWR).await,
+    );
     loss_guard.retire(FILE, last);
-    assert!(loss_guard.is_spoiled(FILE.0, old) && !loss_guard.is_spoiled(FILE.0, new) && !loss_guard.is_spoiled(OTHER.0, other));
-    assert!(loss_guard.reads(nobody).await, "the new file has lost nothing");
+    assert!(
+        loss_guard.is_spoiled(FILE.0, old)
+            && !loss_guard.is_spoiled(FILE.0, new)
+            && !loss_guard.is_spoiled(OTHER.0, other)
+    );
+    assert!(
+        loss_guard.reads(nobody).await,
+        "the new file has lost nothing"
+    );
     loss_guard.lose_locks(&[FILE].into(), &[]);
     loss_guard.retire(FILE, last);
-    assert!(loss_guard.is_spoiled(FILE.0, new), "a late retirement undoes no loss");
-    [old, new].into_iter().for_each(|handle| loss_guard.close(FILE, handle));
+    assert!(
+        loss_guard.is_spoiled(FILE.0, new),
+        "a late retirement undoes no loss"
+    );
+    [old, new]
+        .into_iter()
+        .for_each(|handle| loss_guard.close(FILE, handle));
     assert!(!loss_guard.has_spoiled(FILE.0));
 }
 
 #[tokio::test]
 async fn each_writer_gets_one_loss_report() {
     let (loss_guard, nobody) = (loss_guard(), Thread(0));
-    let (one, two) = (loss_guard.open(nobody, FILE, O_WRONLY).await, loss_guard.open(nobody, FILE, O_WRONLY).await);
-    let (reader, other) = (loss_guard.open(nobody, FILE, O_RDONLY).await, loss_guard.open(nobody, OTHER, O_WRONLY).await);
+    let (one, two) = (
+        loss_guard.open(nobody, FILE, O_WRONLY).await,
+        loss_guard.open(nobody, FILE, O_WRONLY).await,
+    );
+    let (reader, other) = (
+        loss_guard.open(nobody, FILE, O_RDONLY).await,
+        loss_guard.open(nobody, OTHER, O_WRONLY).await,
+    );
     (0..2).for_each(|_| loss_guard.losses().owe(&[FILE].into()));
     let later = loss_guard.open(nobody, FILE, O_WRONLY).await;
     let sent = |handle: FileHandle| loss_guard.losses().owed.remove(&handle.0).is_some();
-    assert_eq!([reader, one, one, later, other, two, two].map(sent), [false, true, false, false, false, true, false]);
+    assert_eq!(
+        [reader, one, one, later, other, two, two].map(sent),
+        [false, true, false, false, false, true, false]
+    );
     loss_guard.losses().owe(&[FILE].into());
     loss_guard.close(FILE, one);
     assert_eq!([one, two, later].map(sent), [false, true, true]);
@@ -329,18 +496,38 @@ async fn each_writer_gets_one_loss_report() {
 /// These are the words that version 1.0 writes.
 #[tokio::test]
 async fn an_older_mount_state_keeps_its_losses() {
-    let (mount_state, [blocked, author]) = (MountState::create().unwrap(), [(); 2].map(|()| Running::start()));
+    let (mount_state, [blocked, author]) = (
+        MountState::create().unwrap(),
+        [(); 2].map(|()| Running::start()),
+    );
     let ([unlocked, later, both], now) = ([1 << 4, 2 << 4, 3 << 4 | 9], Ticks::now().0);
-    let open = [[2, unlocked, OTHER.0, 0, 0], [2, later, OTHER.0, 0, 0], [2, both, FILE.0, 0, 0], [6, OTHER.0, 1, 0, 0]];
-    let lost = [[12, blocked.0.id().into(), now, 0, 0], [11, FILE.0, author.0.id().into(), now, 0], [8, FILE.0, 0, 0, 0]];
-    open.into_iter().chain(lost).for_each(|words| mount_state.note(Fact::decode(words).unwrap()));
+    let open = [
+        [2, unlocked, OTHER.0, 0, 0],
+        [2, later, OTHER.0, 0, 0],
+        [2, both, FILE.0, 0, 0],
+        [6, OTHER.0, 1, 0, 0],
+    ];
+    let lost = [
+        [12, blocked.0.id().into(), now, 0, 0],
+        [11, FILE.0, author.0.id().into(), now, 0],
+        [8, FILE.0, 0, 0, 0],
+    ];
+    open.into_iter()
+        .chain(lost)
+        .for_each(|words| mount_state.note(Fact::decode(words).unwrap()));
     let loss_guard = after_crash(&Mount::with(mount_state));
-    let spoiled =
-        [(OTHER, unlocked), (OTHER, later), (FILE, both)].map(|(ino, handle)| loss_guard.is_spoiled(ino.0, FileHandle(handle)));
+    let spoiled = [(OTHER, unlocked), (OTHER, later), (FILE, both)]
+        .map(|(ino, handle)| loss_guard.is_spoiled(ino.0, FileHandle(handle)));
     assert_eq!(spoiled, [true, false, true]);
-    assert!(!passes(&loss_guard, blocked.source()).await && !passes(&loss_guard, author.source()).await);
     assert!(
-        loss_guard.mount_state.facts().iter().any(|fact| fact.encode()[..3] == [6, FILE.0, 3]),
+        !passes(&loss_guard, blocked.source()).await && !passes(&loss_guard, author.source()).await
+    );
+    assert!(
+        loss_guard
+            .mount_state
+            .facts()
+            .iter()
+            .any(|fact| fact.encode()[..3] == [6, FILE.0, 3]),
         "that version finds the spoiled handle"
     );
 }
@@ -351,7 +538,11 @@ async fn only_a_death_stops_killed_programs() {
         for by_mapping in [false, true] {
             let (loss_guard, program) = (loss_guard(), Running::start());
             loss_guard.mapped(FILE.0, 1, program.thread());
-            let source = if by_mapping { Source::Mappings } else { program.source() };
+            let source = if by_mapping {
+                Source::Mappings
+            } else {
+                program.source()
+            };
             let mut program = Some(program);
             let changed = change_after(&loss_guard, source, || {
                 program.take_if(|_| is_killed);
@@ -359,7 +550,11 @@ async fn only_a_death_stops_killed_programs() {
                     loss_guard.declared_dead();
                 }
             });
-            assert_eq!(changed.await.is_err(), is_killed && is_declared_dead, "{is_killed} {is_declared_dead} {by_mapping}");
+            assert_eq!(
+                changed.await.is_err(),
+                is_killed && is_declared_dead,
+                "{is_killed} {is_declared_dead} {by_mapping}"
+            );
         }
     }
 }
@@ -369,14 +564,22 @@ async fn a_survivor_keeps_an_unchanged_file() {
     for (changed, survives, is_written) in [(5, true, true), (6, true, false), (5, false, false)] {
         let (loss_guard, killed, survivor) = (loss_guard(), Running::start(), Running::start());
         let time = |seconds| Time { seconds, nanos: 0 };
-        [&killed, &survivor].into_iter().for_each(|program| _ = loss_guard.mapped(FILE.0, 1, program.thread()));
+        [&killed, &survivor]
+            .into_iter()
+            .for_each(|program| _ = loss_guard.mapped(FILE.0, 1, program.thread()));
         loss_guard.stamp(FILE, time(5));
         let loss_guard = after_crash(&loss_guard);
         // The second time is that of this node's own write.
-        [changed, 7].into_iter().for_each(|seconds| loss_guard.stamp(FILE, time(seconds)));
+        [changed, 7]
+            .into_iter()
+            .for_each(|seconds| loss_guard.stamp(FILE, time(seconds)));
         let _survivor = Some(survivor).filter(|_| survives);
         drop(killed);
-        assert_eq!(loss_guard.are_pages_spared(FILE), is_written, "{changed} {survives}");
+        assert_eq!(
+            loss_guard.are_pages_spared(FILE),
+            is_written,
+            "{changed} {survives}"
+        );
     }
 }
 
@@ -395,20 +598,41 @@ async fn stores_after_the_return_outlive_a_kill() {
     let loss_guard = after_crash(&loss_guard);
     loss_guard.mapped(FILE.0 + 1, 2, new.thread());
     drop((old, new));
-    assert!(!passes(&loss_guard, Source::Mappings).await && !loss_guard.has_dead_mapper(Ino(FILE.0 + 1)));
+    assert!(
+        !passes(&loss_guard, Source::Mappings).await
+            && !loss_guard.has_dead_mapper(Ino(FILE.0 + 1))
+    );
     (0..=WARY_ROUNDS).for_each(|_| loss_guard.calm_down());
-    assert!(loss_guard.mount_state.facts().is_empty() && passes(&loss_guard, Source::Mappings).await);
+    assert!(
+        loss_guard.mount_state.facts().is_empty() && passes(&loss_guard, Source::Mappings).await
+    );
 }
 
 #[test]
 fn refused_services_are_known_after_their_end() {
     let (loss_guard, path) = (loss_guard(), "/system.slice/db.service");
     let (session, program) = (Some(SessionId(u32::MAX)), Program(u64::MAX));
-    let actor = Actor { process: u32::MAX, session, program, control_group: Some(path.into()), ..Actor::default() };
+    let actor = Actor {
+        process: u32::MAX,
+        session,
+        program,
+        control_group: Some(path.into()),
+        ..Actor::default()
+    };
     let refused = || Vec::from_iter(loss_guard.losses().groups.take());
     let handle = loss_guard.handles.open(FILE.0, true, O_RDWR);
     loss_guard.opened(FILE, handle, &actor);
-    loss_guard.undo(&[Fact::Unsaved { ino: FILE.0 }, Fact::Author { ino: FILE.0, session: u32::MAX, at: 0 }], Ticks::now());
+    loss_guard.undo(
+        &[
+            Fact::Unsaved { ino: FILE.0 },
+            Fact::Author {
+                ino: FILE.0,
+                session: u32::MAX,
+                at: 0,
+            },
+        ],
+        Ticks::now(),
+    );
     assert!(refused().is_empty());
     assert!(loss_guard.is_spoiled(FILE.0, handle) && refused() == [path]);
     assert!(loss_guard.losses().refuses_open(&actor, FILE, GENERATION) && refused() == [path]);
@@ -418,38 +642,66 @@ fn refused_services_are_known_after_their_end() {
 #[test]
 fn only_a_fresh_run_escapes_the_report() {
     let loss_guard = loss_guard();
-    let actor = |program| Actor { program: Program(program), ..Actor::default() };
+    let actor = |program| Actor {
+        program: Program(program),
+        ..Actor::default()
+    };
     let [db, reader, stranger] = [u64::MAX, u64::MAX - 1, u64::MAX - 2].map(actor);
-    let seen = |actor: &Actor| Fact::Seen(Seen { ino: FILE, generation: GENERATION, program: actor.program, is_replaced: false });
+    let seen = |actor: &Actor| {
+        Fact::Seen(Seen {
+            ino: FILE,
+            generation: GENERATION,
+            program: actor.program,
+            is_replaced: false,
+        })
+    };
     loss_guard.undo(&[seen(&db), seen(&reader)], Ticks(1));
     let mut losses = loss_guard.losses();
     losses.reports.insert(FILE, Report::default());
     let restarted = |actor: &Actor| [(Subject::Program(actor.program), Some(Ticks(2)))].into();
     assert!(!losses.starts_afresh(&db, FILE));
     losses.tidy(&restarted(&db), Ticks(3));
-    assert!(!losses.starts_afresh(&db, FILE), "another program has seen the lost data");
+    assert!(
+        !losses.starts_afresh(&db, FILE),
+        "another program has seen the lost data"
+    );
     losses.tidy(&restarted(&reader), Ticks(3));
     assert!(!losses.starts_afresh(&stranger, FILE) && losses.starts_afresh(&db, FILE));
 }
 
 #[test]
 fn a_failed_synchronous_write_counts_as_report() {
-    let service = Actor { program: Program(u64::MAX), ..Actor::default() };
+    let service = Actor {
+        program: Program(u64::MAX),
+        ..Actor::default()
+    };
     for (flags, is_spared) in [(O_WRONLY | nix::libc::O_SYNC, true), (O_WRONLY, false)] {
         let mount = loss_guard();
         let handle = mount.handles.open(FILE.0, true, flags);
         mount.opened(FILE, handle, &service);
-        mount.undo(&[Fact::Failed { handle: handle.0 }, Fact::Unsaved { ino: FILE.0 }], Ticks(1));
+        mount.undo(
+            &[
+                Fact::Failed { handle: handle.0 },
+                Fact::Unsaved { ino: FILE.0 },
+            ],
+            Ticks(1),
+        );
         mount.losses().owe(&[FILE].into());
         assert_eq!(mount.losses().starts_afresh(&service, FILE), is_spared);
         mount.losses().owe(&[FILE].into());
-        assert!(!mount.losses().starts_afresh(&service, FILE), "a later loss needs its own report");
+        assert!(
+            !mount.losses().starts_afresh(&service, FILE),
+            "a later loss needs its own report"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_drivers_loss_alarms_nobody() {
-    let (driver, other) = (Running::script(&format!("$0 = '{}'; ready", crate::DRIVER_NAME)), Running::start());
+    let (driver, other) = (
+        Running::script(&format!("$0 = '{}'; ready", crate::DRIVER_NAME)),
+        Running::start(),
+    );
     for (authors, alarms) in [(vec![&driver], false), (vec![&driver, &other], true)] {
         let (mount, reported) = (loss_guard(), Vec::from_iter(alarms.then_some(FILE)));
         for author in authors {
@@ -457,21 +709,44 @@ async fn a_drivers_loss_alarms_nobody() {
         }
         // Its `fsync` must still fail.
         assert!(mount.pending.lock().has_changed(FILE));
-        assert_eq!(Vec::from_iter(mount.mount_state.unsaved().into_keys().map(Ino)), reported);
+        assert_eq!(
+            Vec::from_iter(mount.mount_state.unsaved().into_keys().map(Ino)),
+            reported
+        );
         let successor = loss_guard();
         successor.inherit_loss(&mount.mount_state.facts());
-        mount.pending.lock().begin_loss([FILE].into_iter(), &foldhash::HashSet::default());
+        mount
+            .pending
+            .lock()
+            .begin_loss([FILE].into_iter(), &foldhash::HashSet::default());
         mount.cut_off();
-        assert!([&mount, &successor].iter().all(|mount| mount.pending.lock().end_loss(vec![FILE]) == reported));
-        assert_eq!([passes(&mount, driver.source()).await, passes(&mount, other.source()).await], [true, !alarms]);
+        assert!(
+            [&mount, &successor]
+                .iter()
+                .all(|mount| mount.pending.lock().end_loss(vec![FILE]) == reported)
+        );
+        assert_eq!(
+            [
+                passes(&mount, driver.source()).await,
+                passes(&mount, other.source()).await
+            ],
+            [true, !alarms]
+        );
     }
 }
 
 #[test]
 fn a_session_leads_to_its_container() {
-    let (mut groups, program) = (groups::RefusedGroups::default(), Program::from(SessionId(7)));
+    let (mut groups, program) = (
+        groups::RefusedGroups::default(),
+        Program::from(SessionId(7)),
+    );
     for path in [Some("/docker/first"), Some("/docker/second"), None] {
-        groups.meet(&Actor { program, control_group: path.map(String::from), ..Actor::default() });
+        groups.meet(&Actor {
+            program,
+            control_group: path.map(String::from),
+            ..Actor::default()
+        });
         groups.refuse_program(program);
         assert_eq!(groups.take().first().map(String::as_str), path);
     }

@@ -1,20 +1,25 @@
-//! Makes a mount that is on no directory, and later attaches the child of its hidden root (`requests::hidden_root`).
+//! Makes a mount that is on no directory, and later attaches the child of its hidden root
+//! (`requests::hidden_root`).
 //!
 //! Invariants:
 //! - No path leads to the hidden root at any moment.
-//! - A mount that is not attached yet ends with its descriptor. So a process that dies before that leaves nothing behind.
+//! - A mount that is not attached yet ends with its descriptor. So a process that dies before that
+//!   leaves nothing behind.
 //!
 //! Excludes: mounts without a hidden root (`mount`), and the removal of a dead mount (`replace`).
 
-use super::{MOUNT_TYPES, MountOptions, beside_link, data, device_number, open_fuse, split_options, with_number};
+use super::{
+    MOUNT_TYPES, MountOptions, beside_link, data, device_number, open_fuse, split_options,
+    with_number,
+};
 use crate::requests::hidden_root::{ATTACHED, CHILD, OLD_CHILD};
 use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::io::Errno;
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount,
-    fsopen, move_mount, open_tree,
+    FsMountFlags, FsOpenFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsconfig_set_flag,
+    fsconfig_set_string, fsmount, fsopen, move_mount, open_tree,
 };
 use std::io;
 use std::os::fd::OwnedFd;
@@ -33,7 +38,10 @@ pub struct Detached(pub OwnedFd);
 /// If this mount needs no hidden root, or cannot have one.
 pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedFd, Detached)> {
     // SELinux would give the label for the root to the hidden one.
-    let labels_root = options.labels.iter().any(|label| label.starts_with("rootcontext="));
+    let labels_root = options
+        .labels
+        .iter()
+        .any(|label| label.starts_with("rootcontext="));
     if options.is_for_old_daemon || labels_root || linux::kernel_version() < Some(KERNEL_MIN) {
         return Err(io::ErrorKind::Unsupported.into());
     }
@@ -41,7 +49,9 @@ pub(super) fn create(source: &str, options: &MountOptions) -> io::Result<(OwnedF
     let data = data(&fuse, options);
     let numbered = with_number(source, |device| {
         let data = format!("{data},blksize={}", device_number::BLOCK_BYTES);
-        beside_link(device, source, || configure(MOUNT_TYPES[0], source, &data, options))
+        beside_link(device, source, || {
+            configure(MOUNT_TYPES[0], source, &data, options)
+        })
     });
     let hidden = numbered.map_or_else(|| configure(MOUNT_TYPES[1], source, &data, options), Ok)?;
     Ok((fuse, Detached(hidden)))
@@ -59,13 +69,19 @@ fn configure(kind: &str, source: &str, data: &str, options: &MountOptions) -> io
         }
     }
     fsconfig_create(&context)?;
-    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, options.attributes())?)
+    Ok(fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        options.attributes(),
+    )?)
 }
 
 impl Detached {
-    /// Waits until a daemon serves the mount. Returns a mount of the file system's root, which is for `directory`.
+    /// Waits until a daemon serves the mount. Returns a mount of the file system's root, which is
+    /// for `directory`.
     ///
-    /// The daemon must not call this itself: if it were killed, the call would wait for the daemon forever.
+    /// The daemon must not call this itself: if it were killed, the call would wait for the daemon
+    /// forever.
     ///
     /// # Errors
     /// `ENOTCONN` or `ECONNABORTED` if the daemon has refused the mount.
@@ -76,17 +92,27 @@ impl Detached {
             copied => copied,
         };
         let mount = match copy() {
-            // Before Linux 6.15, the kernel copies only mounts of the caller's namespace. So a thread attaches the hidden root in a
-            // namespace of its own. That keeps all mounts of the machine alive, but the wait for the daemon is over by now.
+            // Before Linux 6.15, the kernel copies only mounts of the caller's namespace. So a
+            // thread attaches the hidden root in a namespace of its own. That keeps all mounts of
+            // the machine alive, but the wait for the daemon is over by now.
             Err(Errno::INVAL) => super::in_thread(|| {
                 unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
-                nix::mount::mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)?;
+                nix::mount::mount(
+                    None::<&str>,
+                    "/",
+                    None::<&str>,
+                    MsFlags::MS_REC | MsFlags::MS_PRIVATE,
+                    None::<&str>,
+                )?;
                 put(&self.0, directory, MoveMountFlags::empty())?;
                 Ok(copy()?)
             })?,
             copied => copied?,
         };
-        Ok(Child { hidden: self.0, mount })
+        Ok(Child {
+            hidden: self.0,
+            mount,
+        })
     }
 }
 
@@ -98,19 +124,26 @@ pub struct Child {
 }
 
 impl Child {
-    /// Puts the mount on a directory, in the caller's mount namespace. Call [`Child::announce`] next.
+    /// Puts the mount on a directory, in the caller's mount namespace. Call [`Child::announce`]
+    /// next.
     pub fn attach(&self, directory: &Path) -> io::Result<()> {
         put(&self.mount, directory, MoveMountFlags::empty())
     }
 
     /// Tells the daemon that the mount is on its directory. Waits if the daemon is frozen.
     pub fn announce(self) {
-        let _ = openat(&self.hidden, ATTACHED, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        let _ = openat(
+            &self.hidden,
+            ATTACHED,
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+        );
     }
 }
 
 /// Attaches a mount. Like `mount(2)`, it follows a symbolic link.
 pub(super) fn put(mount: &OwnedFd, directory: &Path, how: MoveMountFlags) -> io::Result<()> {
-    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS | how;
+    let flags =
+        MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS | how;
     Ok(move_mount(mount, "", CWD, directory, flags)?)
 }

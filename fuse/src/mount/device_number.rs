@@ -1,12 +1,15 @@
 //! The number in `st_dev`, which a file system keeps on every node and across restarts.
 //!
-//! The kernel gives a mount without a device the next free number, and the file system has no say in it. A mount of a block
-//! device (type `fuseblk`) has the number of that device, and a loop device can have any number. So each mount takes a loop
-//! device whose number is derived from the file system's name. Nothing is ever read from that device or written to it.
+//! The kernel gives a mount without a device the next free number, and the file system has no say
+//! in it. A mount of a block device (type `fuseblk`) has the number of that device, and a loop
+//! device can have any number. So each mount takes a loop device whose number is derived from the
+//! file system's name. Nothing is ever read from that device or written to it.
 //!
 //! Invariants:
-//! - A bound device belongs to one mount. If two mounts want the same number, the second gets the next one.
-//! - A device disappears with its mount, even if the daemon no longer runs: the kernel unbinds it after its last user.
+//! - A bound device belongs to one mount. If two mounts want the same number, the second gets the
+//!   next one.
+//! - A device disappears with its mount, even if the daemon no longer runs: the kernel unbinds it
+//!   after its last user.
 //!
 //! Excludes: what to do if there are no loop devices, or they must not be used (`mount`).
 
@@ -29,19 +32,21 @@ use std::time::Duration;
 pub(crate) const BLOCK_BYTES: u32 = 4096;
 /// The lowest number. Lower ones are left to `losetup --find`.
 const FIRST: u64 = 1 << 10;
-/// How many numbers there are. The kernel has 2^20, divided by the partitions that each device may have (`loop.max_part`, up to
-/// 15).
+/// How many numbers there are. The kernel has 2^20, divided by the partitions that each device may
+/// have (`loop.max_part`, up to 15).
 const COUNT: u64 = (1 << 16) - FIRST;
 /// Maximum number of mounts of one file system that can have such a number on one machine.
 const MOUNTS_MAX: u64 = 32;
-/// On older kernels a mount of a block device could make threads of the server wait for their own reply. That happened when a
-/// file was closed during an asynchronous write. They also did not pass on `sync(2)`.
+/// On older kernels a mount of a block device could make threads of the server wait for their own
+/// reply. That happened when a file was closed during an asynchronous write. They also did not pass
+/// on `sync(2)`.
 const KERNEL_MIN: (u32, u32) = (6, 18);
-/// The number of the machine's initial mount namespace (include/uapi/linux/nsfs.h, `MNT_NS_INIT_INO`). Other namespaces end with
-/// their last process. If that is the killed daemon, the kernel still sends it a request for a mount that has a device, and waits
-/// forever.
+/// The number of the machine's initial mount namespace (include/uapi/linux/nsfs.h,
+/// `MNT_NS_INIT_INO`). Other namespaces end with their last process. If that is the killed daemon,
+/// the kernel still sends it a request for a mount that has a device, and waits forever.
 const FIRST_NAMESPACE: u64 = 0xefff_fff8;
-/// Maximum total number of retries for a device that is being removed, and the pause between them. Nothing signals its removal.
+/// Maximum total number of retries for a device that is being removed, and the pause between them.
+/// Nothing signals its removal.
 const TRIES_MAX: u32 = 100;
 const GOING: Duration = Duration::from_millis(5);
 /// `LOOP_MAJOR`.
@@ -77,7 +82,8 @@ pub(crate) struct Configuration {
 const LO_FLAGS_AUTOCLEAR: u32 = 4;
 const _: () = assert!(size_of::<Configuration>() == 304);
 
-/// A block device for a mount. It is free again when this is dropped and nothing is mounted from it.
+/// A block device for a mount. It is free again when this is dropped and nothing is mounted from
+/// it.
 #[derive(Debug)]
 pub(crate) struct Numbered {
     pub(crate) path: PathBuf,
@@ -87,13 +93,20 @@ pub(crate) struct Numbered {
 /// Takes the device of a file system, or one of the next if that is in use.
 ///
 /// # Errors
-/// There are no loop devices here, this process must not use them, a mount of one could hang, or all numbers are in use.
+/// There are no loop devices here, this process must not use them, a mount of one could hang, or
+/// all numbers are in use.
 pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
     if linux::kernel_version() < Some(KERNEL_MIN) {
-        return Err(io::Error::new(io::ErrorKind::Unsupported, "the kernel is too old to serve a mount of a block device"));
+        return Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "the kernel is too old to serve a mount of a block device",
+        ));
     }
     if std::fs::metadata("/proc/thread-self/ns/mnt")?.ino() != FIRST_NAMESPACE {
-        return Err(io::Error::new(io::ErrorKind::Unsupported, "this is a mount namespace that may end"));
+        return Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "this is a mount namespace that may end",
+        ));
     }
     let control = control()?;
     // Without a backing file anybody could take the device.
@@ -116,10 +129,17 @@ pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
         let path = Path::new("/dev").join(format!("loop{number}"));
         loop {
             match bind(&control, number, &path, &configuration) {
-                Ok(device) => return Ok(Numbered { path, _device: device }),
+                Ok(device) => {
+                    return Ok(Numbered {
+                        path,
+                        _device: device,
+                    });
+                }
                 Err(Errno::EBUSY) if is_mounted(&path) => break,
                 // The device is being removed or unbound after its last mount.
-                Err(Errno::EBUSY | Errno::ENOENT | Errno::ENXIO | Errno::ENODEV) if tries < TRIES_MAX => {
+                Err(Errno::EBUSY | Errno::ENOENT | Errno::ENXIO | Errno::ENODEV)
+                    if tries < TRIES_MAX =>
+                {
                     tries += 1;
                     std::thread::sleep(GOING);
                 }
@@ -131,26 +151,44 @@ pub(crate) fn claim(name: &str) -> io::Result<Numbered> {
             }
         }
     }
-    Err(io::Error::new(io::ErrorKind::ResourceBusy, format!("all numbers of {name} are in use")))
+    Err(io::Error::new(
+        io::ErrorKind::ResourceBusy,
+        format!("all numbers of {name} are in use"),
+    ))
 }
 
 /// Creates a device, if it does not exist, and binds a backing file to it.
-fn bind(control: &File, number: libc::c_int, path: &Path, configuration: &Configuration) -> nix::Result<File> {
+fn bind(
+    control: &File,
+    number: libc::c_int,
+    path: &Path,
+    configuration: &Configuration,
+) -> nix::Result<File> {
     // SAFETY: the descriptor is open, and the argument is a number.
     match unsafe { ioctl::add(control.as_raw_fd(), number) } {
         Ok(_) | Err(Errno::EEXIST) => {}
         Err(error) => return Err(error),
     }
     let device = File::from(open(path, OFlag::O_RDWR | OFlag::O_CLOEXEC, Mode::empty())?);
-    // SAFETY: both descriptors are open, and the kernel only reads the configuration, which has the layout that it expects.
+    // SAFETY: both descriptors are open, and the kernel only reads the configuration, which has the
+    // layout that it expects.
     unsafe { ioctl::configure(device.as_raw_fd(), configuration) }?;
     // Some kernels do not mount a device that is open for writing.
-    Ok(File::from(open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?))
+    Ok(File::from(open(
+        path,
+        OFlag::O_RDONLY | OFlag::O_CLOEXEC,
+        Mode::empty(),
+    )?))
 }
 
 /// Whether something is mounted from a device, or another program has opened it exclusively.
 fn is_mounted(path: &Path) -> bool {
-    open(path, OFlag::O_RDONLY | OFlag::O_EXCL | OFlag::O_CLOEXEC, Mode::empty()).is_err_and(|error| error == Errno::EBUSY)
+    open(
+        path,
+        OFlag::O_RDONLY | OFlag::O_EXCL | OFlag::O_CLOEXEC,
+        Mode::empty(),
+    )
+    .is_err_and(|error| error == Errno::EBUSY)
 }
 
 /// Whether a mount has a loop device. The kernel sends SYNCFS only for such a mount.
@@ -158,8 +196,9 @@ pub(crate) fn is_loop(Device(major, _): Device) -> bool {
     major == MAJOR
 }
 
-/// Removes the device of a mount that is gone. Returns false if the device is still in use. (Where devices can have partitions,
-/// the kernel keeps them all. Such a device has no contents and no user, and the next mount takes it.)
+/// Removes the device of a mount that is gone. Returns false if the device is still in use. (Where
+/// devices can have partitions, the kernel keeps them all. Such a device has no contents and no
+/// user, and the next mount takes it.)
 pub(crate) fn remove(Device(major, minor): Device) -> bool {
     if major != MAJOR || minor < FIRST as u32 {
         return true;
@@ -182,7 +221,10 @@ pub(crate) fn remove_after_use(device: Device) {
 }
 
 fn control() -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).open("/dev/loop-control")
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .open("/dev/loop-control")
 }
 
 /// The numbers that a file system can have, the preferred one first.

@@ -13,7 +13,8 @@ pub struct MountOptions {
     pub(super) labels: Vec<String>,
     /// Whether the daemon knows no hidden root.
     pub is_for_old_daemon: bool,
-    /// Whether `ro` lasts only until a remount. That would not reach the flags of the mount's copies in other namespaces.
+    /// Whether `ro` lasts only until a remount. That would not reach the flags of the mount's
+    /// copies in other namespaces.
     pub is_read_only_at_first: bool,
 }
 
@@ -28,7 +29,11 @@ pub struct UnknownOption {
 impl UnknownOption {
     /// Other file systems have `subdir=` or `subdir-mount=`.
     fn advice(&self) -> &str {
-        if self.option.starts_with("subdir") { ", and name the directory in the source, as in data:/app" } else { "" }
+        if self.option.starts_with("subdir") {
+            ", and name the directory in the source, as in data:/app"
+        } else {
+            ""
+        }
     }
 }
 
@@ -46,20 +51,24 @@ impl Default for MountOptions {
 /// `MS_NOSYMFOLLOW` (include/uapi/linux/mount.h).
 const NO_SYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
 
-/// Splits a list of options at its commas, except for those in quotes: an SELinux label may contain commas.
+/// Splits a list of options at its commas, except for those in quotes: an SELinux label may contain
+/// commas.
 pub fn split_options(list: &str) -> impl Iterator<Item = &str> {
     let mut quoted = false;
     let split = move |c: char| {
         quoted ^= c == '"';
         c == ',' && !quoted
     };
-    list.split(split).map(str::trim).filter(|option| !option.is_empty())
+    list.split(split)
+        .map(str::trim)
+        .filter(|option| !option.is_empty())
 }
 
 impl MountOptions {
     /// Reads a list of options separated by commas. Several lists may be joined; later options win.
     ///
-    /// Options only for `mount(8)`, systemd or fstab are ignored. Options that are always on are accepted.
+    /// Options only for `mount(8)`, systemd or fstab are ignored. Options that are always on are
+    /// accepted.
     ///
     /// # Errors
     /// The first option that is not understood.
@@ -75,7 +84,8 @@ impl MountOptions {
                 "dev" => flags.remove(MsFlags::MS_NODEV),
                 "noexec" => flags.insert(MsFlags::MS_NOEXEC),
                 "exec" => flags.remove(MsFlags::MS_NOEXEC),
-                // No mount can make every change durable at once, so "sync" and "dirsync" are refused by name.
+                // No mount can make every change durable at once, so "sync" and "dirsync" are
+                // refused by name.
                 "async" => {}
                 "noatime" => flags.insert(MsFlags::MS_NOATIME),
                 "atime" => flags.remove(MsFlags::MS_NOATIME),
@@ -112,39 +122,78 @@ impl MountOptions {
                 | "user_xattr"
                 | "allow_other"
                 | "default_permissions" => {}
-                other if ["x-", "X-", "comment=", "user=", "uhelper=", "helper="].iter().any(|p| other.starts_with(p)) => {}
-                label if ["context=", "fscontext=", "defcontext=", "rootcontext="].iter().any(|p| label.starts_with(p)) => {
+                other
+                    if ["x-", "X-", "comment=", "user=", "uhelper=", "helper="]
+                        .iter()
+                        .any(|p| other.starts_with(p)) => {}
+                label
+                    if ["context=", "fscontext=", "defcontext=", "rootcontext="]
+                        .iter()
+                        .any(|p| label.starts_with(p)) =>
+                {
                     labels.push(label.to_owned());
                 }
-                other => return Err(UnknownOption { option: other.to_owned() }),
+                other => {
+                    return Err(UnknownOption {
+                        option: other.to_owned(),
+                    });
+                }
             }
         }
-        Ok(MountOptions { flags, labels, is_for_old_daemon: false, is_read_only_at_first: false })
+        Ok(MountOptions {
+            flags,
+            labels,
+            is_for_old_daemon: false,
+            is_read_only_at_first: false,
+        })
     }
 
     /// The flags for `fsconfig(2)`.
     pub(super) fn superblock_flags(&self) -> impl Iterator<Item = &str> {
-        let flags = [(MsFlags::MS_RDONLY, "ro"), (MsFlags::MS_LAZYTIME, "lazytime")];
-        flags.into_iter().filter(|(flag, _)| self.flags.contains(*flag)).map(|(_, name)| name)
+        let flags = [
+            (MsFlags::MS_RDONLY, "ro"),
+            (MsFlags::MS_LAZYTIME, "lazytime"),
+        ];
+        flags
+            .into_iter()
+            .filter(|(flag, _)| self.flags.contains(*flag))
+            .map(|(_, name)| name)
     }
 
     /// The flags for `fsmount(2)`.
     pub(super) fn attributes(&self) -> MountAttrFlags {
         // `mount(2)` lets `strictatime` win, and `fsmount(2)` refuses both together.
-        let overruled = if self.flags.contains(MsFlags::MS_STRICTATIME) { MsFlags::MS_NOATIME } else { MsFlags::empty() };
+        let overruled = if self.flags.contains(MsFlags::MS_STRICTATIME) {
+            MsFlags::MS_NOATIME
+        } else {
+            MsFlags::empty()
+        };
         let all = [
             (MsFlags::MS_RDONLY, MountAttrFlags::MOUNT_ATTR_RDONLY),
             (MsFlags::MS_NOSUID, MountAttrFlags::MOUNT_ATTR_NOSUID),
             (MsFlags::MS_NODEV, MountAttrFlags::MOUNT_ATTR_NODEV),
             (MsFlags::MS_NOEXEC, MountAttrFlags::MOUNT_ATTR_NOEXEC),
             (MsFlags::MS_NOATIME, MountAttrFlags::MOUNT_ATTR_NOATIME),
-            (MsFlags::MS_STRICTATIME, MountAttrFlags::MOUNT_ATTR_STRICTATIME),
-            (MsFlags::MS_NODIRATIME, MountAttrFlags::MOUNT_ATTR_NODIRATIME),
+            (
+                MsFlags::MS_STRICTATIME,
+                MountAttrFlags::MOUNT_ATTR_STRICTATIME,
+            ),
+            (
+                MsFlags::MS_NODIRATIME,
+                MountAttrFlags::MOUNT_ATTR_NODIRATIME,
+            ),
             (NO_SYMFOLLOW, MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW),
         ];
-        let passing = if self.is_read_only_at_first { MsFlags::MS_RDONLY } else { MsFlags::empty() };
+        let passing = if self.is_read_only_at_first {
+            MsFlags::MS_RDONLY
+        } else {
+            MsFlags::empty()
+        };
         let is_set = |flag| (self.flags - overruled - passing).contains(flag);
-        all.into_iter().filter(|(flag, _)| is_set(*flag)).map(|(_, attribute)| attribute).collect()
+        all.into_iter()
+            .filter(|(flag, _)| is_set(*flag))
+            .map(|(_, attribute)| attribute)
+            .collect()
     }
 
     /// Whether the mount is read-only.
@@ -159,14 +208,20 @@ impl MountOptions {
 
     /// When reads change access times.
     pub fn access_times(&self) -> AccessTimes {
-        let policy = if self.flags.intersects(MsFlags::MS_NOATIME | MsFlags::MS_RDONLY) {
+        let policy = if self
+            .flags
+            .intersects(MsFlags::MS_NOATIME | MsFlags::MS_RDONLY)
+        {
             AccessPolicy::Never
         } else if self.flags.contains(MsFlags::MS_STRICTATIME) {
             AccessPolicy::Always
         } else {
             AccessPolicy::Relative
         };
-        AccessTimes { policy, not_directories: self.flags.contains(MsFlags::MS_NODIRATIME) }
+        AccessTimes {
+            policy,
+            not_directories: self.flags.contains(MsFlags::MS_NODIRATIME),
+        }
     }
 
     /// Whether these options are for an existing mount (no descriptor is made then).
@@ -181,14 +236,29 @@ mod tests {
 
     #[test]
     fn lines_of_other_systems_work_or_advise() {
-        assert_eq!(MountOptions::parse("acl,user_xattr"), MountOptions::parse(""));
-        assert!(MountOptions::parse("subdir=/app").unwrap_err().to_string().ends_with("data:/app"));
-        assert!(MountOptions::parse("noacl").unwrap_err().to_string().ends_with("/etc/fstab"));
+        assert_eq!(
+            MountOptions::parse("acl,user_xattr"),
+            MountOptions::parse("")
+        );
+        assert!(
+            MountOptions::parse("subdir=/app")
+                .unwrap_err()
+                .to_string()
+                .ends_with("data:/app")
+        );
+        assert!(
+            MountOptions::parse("noacl")
+                .unwrap_err()
+                .to_string()
+                .ends_with("/etc/fstab")
+        );
     }
 
     #[test]
     fn errors_name_unknown_mount_options() {
-        let options = MountOptions::parse("_netdev,x-systemd.automount,nofail,noauto,ro,noexec,defaults").unwrap();
+        let options =
+            MountOptions::parse("_netdev,x-systemd.automount,nofail,noauto,ro,noexec,defaults")
+                .unwrap();
         assert!(options.is_read_only());
         assert_eq!(options.flags, MsFlags::MS_RDONLY | MsFlags::MS_NOEXEC);
         assert!(!MountOptions::parse("ro,rw").unwrap().is_read_only());
@@ -197,13 +267,30 @@ mod tests {
             ("nodiratime", AccessPolicy::Relative, true),
             ("noatime", AccessPolicy::Never, false),
             ("ro", AccessPolicy::Never, false),
-            ("noatime,atime,strictatime,nodiratime", AccessPolicy::Always, true),
+            (
+                "noatime,atime,strictatime,nodiratime",
+                AccessPolicy::Always,
+                true,
+            ),
         ] {
-            let times = AccessTimes { policy, not_directories };
-            assert_eq!(MountOptions::parse(options).unwrap().access_times(), times, "{options}");
+            let times = AccessTimes {
+                policy,
+                not_directories,
+            };
+            assert_eq!(
+                MountOptions::parse(options).unwrap().access_times(),
+                times,
+                "{options}"
+            );
         }
-        let labelled = MountOptions::parse("ro,context=\"system_u:object_r:tmp_t:s0:c1,c2\",nosymfollow,nomand").unwrap();
-        assert_eq!(labelled.labels, ["context=\"system_u:object_r:tmp_t:s0:c1,c2\""]);
+        let labelled = MountOptions::parse(
+            "ro,context=\"system_u:object_r:tmp_t:s0:c1,c2\",nosymfollow,nomand",
+        )
+        .unwrap();
+        assert_eq!(
+            labelled.labels,
+            ["context=\"system_u:object_r:tmp_t:s0:c1,c2\""]
+        );
         assert_eq!(labelled.flags, MsFlags::MS_RDONLY | NO_SYMFOLLOW);
         for refused in ["sync", "dirsync"] {
             assert_eq!(MountOptions::parse(refused).unwrap_err().option, refused);

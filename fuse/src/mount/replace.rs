@@ -1,14 +1,15 @@
 //! Replaces a mount that no daemon serves any more.
 //!
-//! Programs that write during a restart must get errors, and must never reach the directory below the mount. So the new mount
-//! goes on top of the dead one, is moved beneath it, and then the dead one is unmounted (`MOVE_MOUNT_BENEATH`, Linux 6.5). The
-//! dead mount also holds the device number that the new one needs (`device_number`). So a second dead mount, without a number of its
-//! own, covers the directory while the first one is removed.
+//! Programs that write during a restart must get errors, and must never reach the directory below
+//! the mount. So the new mount goes on top of the dead one, is moved beneath it, and then the dead
+//! one is unmounted (`MOVE_MOUNT_BENEATH`, Linux 6.5). The dead mount also holds the device number
+//! that the new one needs (`device_number`). So a second dead mount, without a number of its own,
+//! covers the directory while the first one is removed.
 //!
 //! Invariants:
 //! - At every moment something is mounted on the directory, even if this process dies at any point.
-//! - Older kernels cannot move a mount beneath another one. There one dead mount stays below the new one. The next restart reuses
-//!   it, so dead mounts never pile up.
+//! - Older kernels cannot move a mount beneath another one. There one dead mount stays below the
+//!   new one. The next restart reuses it, so dead mounts never pile up.
 
 use super::detached::put;
 use super::{Begun, Child, MountOptions, Unmount, begin, count, mount_plain, unmount};
@@ -18,12 +19,18 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Mounts like [`begin`], in the place of the dead mount on that directory. A dead mount covers the directory until a detached one
-/// takes its place ([`Child::replace`]). Without `beneath` it works in the way that older kernels need.
+/// Mounts like [`begin`], in the place of the dead mount on that directory. A dead mount covers the
+/// directory until a detached one takes its place ([`Child::replace`]). Without `beneath` it works
+/// in the way that older kernels need.
 ///
 /// # Errors
 /// Those of [`begin`]. A dead mount still covers the directory then.
-pub fn replace(source: &str, directory: &Path, options: &MountOptions, beneath: bool) -> io::Result<Begun> {
+pub fn replace(
+    source: &str,
+    directory: &Path,
+    options: &MountOptions,
+    beneath: bool,
+) -> io::Result<Begun> {
     // The descriptor is closed at once, so every access to this mount fails with ENOTCONN.
     drop(mount_plain(source, directory, &MountOptions::default())?);
     if !(beneath && lower(directory)?) {
@@ -39,7 +46,8 @@ pub fn replace(source: &str, directory: &Path, options: &MountOptions, beneath: 
 }
 
 impl Child {
-    /// Like [`Child::attach`], but in the place of the dead mount that [`replace`] has left on the directory.
+    /// Like [`Child::attach`], but in the place of the dead mount that [`replace`] has left on the
+    /// directory.
     ///
     /// # Errors
     /// Those of `move_mount(2)` and `umount2(2)`.
@@ -48,15 +56,20 @@ impl Child {
     }
 }
 
-/// Puts the visible mount on a directory in the place of the one that it hides, which it unmounts. Returns whether the kernel can
-/// do this; if not, the mounts are as before.
+/// Puts the visible mount on a directory in the place of the one that it hides, which it unmounts.
+/// Returns whether the kernel can do this; if not, the mounts are as before.
 fn lower(directory: &Path) -> io::Result<bool> {
-    let upper = open_tree(CWD, directory, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+    let upper = open_tree(
+        CWD,
+        directory,
+        OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC,
+    )?;
     unmount(directory, Unmount::Lazy)?;
     put_beneath(&upper, directory)
 }
 
-/// Puts a mount in the place of the visible one on a directory. Returns whether the kernel can do this; if not, it goes on top.
+/// Puts a mount in the place of the visible one on a directory. Returns whether the kernel can do
+/// this; if not, it goes on top.
 fn put_beneath(mount: &OwnedFd, directory: &Path) -> io::Result<bool> {
     match put(mount, directory, MoveMountFlags::MOVE_MOUNT_BENEATH) {
         Ok(()) => unmount(directory, Unmount::Abort).map(|()| true),

@@ -1,12 +1,15 @@
 //! Passes a mount to another process, with its open files. Programs notice only a pause.
 //!
-//! 1. The old process stops its `readers` if it can, and shuts the mount's `quiescer`. It invalidates cached attributes, makes
-//!    all writes durable, and adds a [`SavedMount`] to the mount state.
-//! 2. The new process inherits the mount state, the descriptor of /dev/fuse, and the requests that the old one has left
-//!    [`Unanswered`]. If the old process could not list those, the new one calls [`requeue`], which needs Linux 6.9.
+//! 1. The old process stops its `readers` if it can, and shuts the mount's `quiescer`. It
+//!    invalidates cached attributes, makes all writes durable, and adds a [`SavedMount`] to the
+//!    mount state.
+//! 2. The new process inherits the mount state, the descriptor of /dev/fuse, and the requests that
+//!    the old one has left [`Unanswered`]. If the old process could not list those, the new one
+//!    calls [`requeue`], which needs Linux 6.9.
 //! 3. It reads the mount's `inherited` as after a crash, and serves the requests that have waited.
 //!
-//! Excludes: how descriptors and the [`SavedMount`] travel (the daemon), and the locks themselves (`sld::SavedLocks`).
+//! Excludes: how descriptors and the [`SavedMount`] travel (the daemon), and the locks themselves
+//! (`sld::SavedLocks`).
 
 use super::mount_state::MountState;
 use crate::kernel::cached::saved::Removed;
@@ -24,11 +27,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// After this many attempts to stop the readers, a restart relies on the kernel to send requests again, if it can.
+/// After this many attempts to stop the readers, a restart relies on the kernel to send requests
+/// again, if it can.
 const ATTEMPTS: usize = 5;
 
-/// The facts that would cost too much in the mount state, and that only a planned restart saves. If their encoding or the
-/// features of the session change, the daemon's hand-over needs a new version.
+/// The facts that would cost too much in the mount state, and that only a planned restart saves. If
+/// their encoding or the features of the session change, the daemon's hand-over needs a new
+/// version.
 #[derive(Serialize, Deserialize)]
 pub struct SavedMount {
     /// The number of the last handle.
@@ -71,14 +76,25 @@ impl Pausable for Context {
     }
 
     fn device(&self) -> Option<(OwnedFd, linux::Device)> {
-        self.invalidator.device().duplicate().ok().zip(self.invalidator.device_number())
+        self.invalidator
+            .device()
+            .duplicate()
+            .ok()
+            .zip(self.invalidator.device_number())
     }
 
     fn save(&self, can_replay: bool) -> io::Result<Passed> {
-        let with_signal =
-            |request: Unanswered| [Some(request), self.waits.is_interrupted(request.id()).then(|| request.interrupt())];
+        let with_signal = |request: Unanswered| {
+            [
+                Some(request),
+                self.waits
+                    .is_interrupted(request.id())
+                    .then(|| request.interrupt()),
+            ]
+        };
         let unanswered = self.quiescer.unanswered().filter(|_| can_replay);
-        let unanswered = unanswered.map(|all| all.into_iter().flat_map(with_signal).flatten().collect());
+        let unanswered =
+            unanswered.map(|all| all.into_iter().flat_map(with_signal).flatten().collect());
         if unanswered.is_none() && !self.greeting().is_some_and(Greeting::can_resend) {
             let why = if can_replay {
                 "a request has come in between; try again"
@@ -88,12 +104,29 @@ impl Pausable for Context {
             return Err(io::Error::other(why));
         }
         self.settle_losses();
-        let mount_state = self.mount_state.descriptor().ok_or_else(|| io::Error::other("the mount has no shared state"))?;
+        let mount_state = self
+            .mount_state
+            .descriptor()
+            .ok_or_else(|| io::Error::other("the mount has no shared state"))?;
         // The next daemon could not refuse an incomplete mount state without losing the mount.
         MountState::open(mount_state.as_fd())?;
-        let (opened, removed, twins) = (self.handles.last_opened(), self.cache.all_removed(), self.twins.save());
-        let saved_mount = SavedMount { opened, removed, twins, locked: Vec::new() };
-        Ok(Passed { fuse: self.invalidator.device().duplicate()?, mount_state, saved_mount, unanswered })
+        let (opened, removed, twins) = (
+            self.handles.last_opened(),
+            self.cache.all_removed(),
+            self.twins.save(),
+        );
+        let saved_mount = SavedMount {
+            opened,
+            removed,
+            twins,
+            locked: Vec::new(),
+        };
+        Ok(Passed {
+            fuse: self.invalidator.device().duplicate()?,
+            mount_state,
+            saved_mount,
+            unanswered,
+        })
     }
 }
 
@@ -101,33 +134,51 @@ impl Pausable for Context {
 pub struct Paused(Arc<dyn Pausable>);
 
 impl Paused {
-    pub(crate) async fn new(mount: Arc<dyn Pausable>, directory: Option<&Path>) -> io::Result<Paused> {
-        let (can_resend, paused) = (mount.greeting().is_some_and(Greeting::can_resend), Paused(mount));
+    pub(crate) async fn new(
+        mount: Arc<dyn Pausable>,
+        directory: Option<&Path>,
+    ) -> io::Result<Paused> {
+        let (can_resend, paused) = (
+            mount.greeting().is_some_and(Greeting::can_resend),
+            Paused(mount),
+        );
         let quiescer = paused.0.quiescer();
         quiescer.is_wanted_shut.store(true, SeqCst);
         let attempts = if can_resend { ATTEMPTS } else { usize::MAX };
         if let Some(((fuse, device), directory)) = paused.0.device().zip(directory)
-            && quiescer.shut_unread(attempts, || quiescer.readers.wake(fuse.as_raw_fd(), device, directory.to_owned())).await
+            && quiescer
+                .shut_unread(attempts, || {
+                    quiescer
+                        .readers
+                        .wake(fuse.as_raw_fd(), device, directory.to_owned())
+                })
+                .await
         {
-            tracing::info!("new requests to {} stay in the kernel's queue", directory.display());
+            tracing::info!(
+                "new requests to {} stay in the kernel's queue",
+                directory.display()
+            );
         } else if can_resend {
             tracing::info!("the kernel will send the waiting requests of a mount again");
             quiescer.shut().await;
         } else {
             return Err(io::Error::other(
-                "before Linux 6.9 this needs a path to the mount; unmount what covers it, or end its users",
+                "before Linux 6.9 this needs a path to the mount; unmount what covers it, or end \
+                 its users",
             ));
         }
-        // The next daemon starts without tokens, so nothing would protect what the kernel has cached.
+        // The next daemon starts without tokens, so nothing would protect what the kernel has
+        // cached.
         tokio::time::sleep(paused.0.distrust()).await;
         Ok(paused)
     }
 
-    /// Everything that the next daemon needs. All writes must be durable. `can_replay`: whether that daemon takes over
-    /// unanswered requests.
+    /// Everything that the next daemon needs. All writes must be durable. `can_replay`: whether
+    /// that daemon takes over unanswered requests.
     ///
     /// # Errors
-    /// If no descriptor is left, the mount state has overflowed, or a request would stay without a reply.
+    /// If no descriptor is left, the mount state has overflowed, or a request would stay without a
+    /// reply.
     pub fn save(&self, can_replay: bool) -> io::Result<Passed> {
         self.0.save(can_replay)
     }

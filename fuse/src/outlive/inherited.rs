@@ -1,6 +1,8 @@
-//! Rebuilds a mount's tables from the mount state of the previous daemon, after a restart or a crash.
+//! Rebuilds a mount's tables from the mount state of the previous daemon, after a restart or a
+//! crash.
 //!
-//! A crash has lost the calls that the mount state shows as pending. The loss guard treats them as it does after a cut-off.
+//! A crash has lost the calls that the mount state shows as pending. The loss guard treats them as
+//! it does after a cut-off.
 //!
 //! Invariant: the mount state stays true after each step, because the new daemon can crash as well.
 
@@ -32,7 +34,13 @@ pub struct InheritedMount {
 }
 
 fn files(facts: &[Fact]) -> impl Iterator<Item = (FileHandle, u64)> {
-    facts.iter().filter_map(|fact| if let Fact::Open { handle, node } = *fact { Some((FileHandle(handle), node)) } else { None })
+    facts.iter().filter_map(|fact| {
+        if let Fact::Open { handle, node } = *fact {
+            Some((FileHandle(handle), node))
+        } else {
+            None
+        }
+    })
 }
 
 impl InheritedMount {
@@ -41,10 +49,19 @@ impl InheritedMount {
     /// # Errors
     /// If the kernel had not begun the session.
     pub fn read(mount_state: &MountState) -> io::Result<InheritedMount> {
-        let greeting = mount_state.greeting().ok_or_else(|| io::Error::other("the mount had not started"))?;
+        let greeting = mount_state
+            .greeting()
+            .ok_or_else(|| io::Error::other("the mount had not started"))?;
         let facts = mount_state.facts();
         let unsaved: BTreeSet<u64> = facts.iter().filter_map(|fact| fact.unsaved()).collect();
-        Ok(InheritedMount { saved_mount: None, greeting, unanswered: Vec::new(), epoch: mount_state.epoch(), facts, unsaved })
+        Ok(InheritedMount {
+            saved_mount: None,
+            greeting,
+            unanswered: Vec::new(),
+            epoch: mount_state.epoch(),
+            facts,
+            unsaved,
+        })
     }
 
     /// Reads the mount state of a daemon that has made the changes of all programs durable.
@@ -53,9 +70,18 @@ impl InheritedMount {
         saved_mount: SavedMount,
         unanswered: Vec<Unanswered>,
     ) -> io::Result<InheritedMount> {
-        // An older daemon also notes background work, which continues during the pause. No program relies on it.
-        mount_state.facts().into_iter().filter(|fact| fact.is_pending()).for_each(|fact| mount_state.erase(fact));
-        Ok(InheritedMount { saved_mount: Some(saved_mount), unanswered, ..InheritedMount::read(mount_state)? })
+        // An older daemon also notes background work, which continues during the pause. No program
+        // relies on it.
+        mount_state
+            .facts()
+            .into_iter()
+            .filter(|fact| fact.is_pending())
+            .for_each(|fact| mount_state.erase(fact));
+        Ok(InheritedMount {
+            saved_mount: Some(saved_mount),
+            unanswered,
+            ..InheritedMount::read(mount_state)?
+        })
     }
 
     /// Whether the previous daemon has crashed.
@@ -73,44 +99,82 @@ impl InheritedMount {
         self.epoch
     }
 
-    /// The locks that this node should take again: those on files that still exist. Spoiled files keep theirs, because a
-    /// program may never use its lock file again, and so get no error.
-    pub fn claims<'a>(&'a self, fs: &'a FileSystem, mount_state: &'a MountState) -> BoxFuture<'a, Vec<Claim>> {
+    /// The locks that this node should take again: those on files that still exist. Spoiled files
+    /// keep theirs, because a program may never use its lock file again, and so get no error.
+    pub fn claims<'a>(
+        &'a self,
+        fs: &'a FileSystem,
+        mount_state: &'a MountState,
+    ) -> BoxFuture<'a, Vec<Claim>> {
         Box::pin(async move {
-            let mut locked: BTreeSet<ObjectId> = self.locks().map(|claim| claim.target.object).collect();
-            let known: Vec<Known> =
-                mount_state.known().map(|(_, inode)| inode).filter(|i| locked.contains(&Ino(i.node).object())).collect();
-            for Known { node, generation, .. } in known {
-                if !fs.attributes(Ino(node)).await.is_ok_and(|found| found.generation == generation) {
+            let mut locked: BTreeSet<ObjectId> =
+                self.locks().map(|claim| claim.target.object).collect();
+            let known: Vec<Known> = mount_state
+                .known()
+                .map(|(_, inode)| inode)
+                .filter(|i| locked.contains(&Ino(i.node).object()))
+                .collect();
+            for Known {
+                node, generation, ..
+            } in known
+            {
+                if !fs
+                    .attributes(Ino(node))
+                    .await
+                    .is_ok_and(|found| found.generation == generation)
+                {
                     locked.remove(&Ino(node).object());
                 }
             }
-            self.locks().filter(|claim| locked.contains(&claim.target.object)).collect()
+            self.locks()
+                .filter(|claim| locked.contains(&claim.target.object))
+                .collect()
         })
     }
 
     /// The files that were open for reading and writing, and have lost changes.
     pub fn spoiled(&self) -> impl Iterator<Item = ObjectId> {
-        let is_spoiled = |(handle, node): &(FileHandle, u64)| handles::reads_and_writes(*handle) && self.unsaved.contains(node);
-        files(&self.facts).filter(is_spoiled).map(|(_, node)| ObjectId::Inode(node))
+        let is_spoiled = |(handle, node): &(FileHandle, u64)| {
+            handles::reads_and_writes(*handle) && self.unsaved.contains(node)
+        };
+        files(&self.facts)
+            .filter(is_spoiled)
+            .map(|(_, node)| ObjectId::Inode(node))
     }
 
     fn locks(&self) -> impl Iterator<Item = Claim> {
-        self.facts.iter().filter_map(|fact| if let Fact::Lock(claim) = fact { Some(*claim) } else { None })
+        self.facts.iter().filter_map(|fact| {
+            if let Fact::Lock(claim) = fact {
+                Some(*claim)
+            } else {
+                None
+            }
+        })
     }
 }
 
 impl Context {
-    /// Takes over the state of an inherited mount. This node must have taken again all locks that it can get.
+    /// Takes over the state of an inherited mount. This node must have taken again all locks that
+    /// it can get.
     pub(crate) fn revive(&self, mut inherited: InheritedMount) -> (Greeting, Vec<Unanswered>) {
         let has_crashed = inherited.is_of_crash();
         let mut locked_files = Vec::new();
         match inherited.saved_mount.take() {
-            Some(SavedMount { opened, removed, twins, locked }) => {
+            Some(SavedMount {
+                opened,
+                removed,
+                twins,
+                locked,
+            }) => {
                 self.handles.restore(Some(opened), &inherited.facts);
                 self.cache.revive(false, &removed);
                 self.twins.restore(twins);
-                locked_files.extend(locked.into_iter().map(ObjectId::Inode).filter(|_| !self.has_inherited_locks()));
+                locked_files.extend(
+                    locked
+                        .into_iter()
+                        .map(ObjectId::Inode)
+                        .filter(|_| !self.has_inherited_locks()),
+                );
             }
             None => {
                 self.fs.restore_opens(inherited.opens());
@@ -121,29 +185,60 @@ impl Context {
         self.loss_guard.restore(&inherited.facts);
         self.restore_losses();
         // A program that is younger than this daemon has started afresh.
-        self.loss_guard
-            .undo(&inherited.facts, Thread(std::process::id()).started().filter(|at| at.0 > 0).unwrap_or_else(Ticks::now));
+        self.loss_guard.undo(
+            &inherited.facts,
+            Thread(std::process::id())
+                .started()
+                .filter(|at| at.0 > 0)
+                .unwrap_or_else(Ticks::now),
+        );
         let was_dead = has_crashed || !self.has_inherited_locks();
         if was_dead {
             self.loss_guard.declared_dead();
         }
 
-        let is_lost = |claim: &Claim| self.locks.as_ref().is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none());
+        let is_lost = |claim: &Claim| {
+            self.locks
+                .as_ref()
+                .is_none_or(|locks| locks.holds(claim.target, claim.owner).is_none())
+        };
         let lost = Vec::from_iter(inherited.locks().filter(|claim| was_dead && is_lost(claim)));
         locked_files.extend(lost.iter().map(|claim| claim.target.object));
         self.lose_locks(&locked_files, &lost);
         self.note_all_locks();
         // A grant during the pause of a restart can have changed a lock that the mount state has.
-        let owners: BTreeSet<_> = inherited.locks().map(|claim| (claim.target.object, claim.owner)).collect();
-        let held = self.locks.iter().flat_map(|locks| owners.iter().flat_map(|(object, owner)| locks.claims(*object, *owner)));
+        let owners: BTreeSet<_> = inherited
+            .locks()
+            .map(|claim| (claim.target.object, claim.owner))
+            .collect();
+        let held = self.locks.iter().flat_map(|locks| {
+            owners
+                .iter()
+                .flat_map(|(object, owner)| locks.claims(*object, *owner))
+        });
         let held: HashSet<Claim> = held.collect();
-        inherited.locks().filter(|claim| !held.contains(claim)).for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
+        inherited
+            .locks()
+            .filter(|claim| !held.contains(claim))
+            .for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
 
         self.loss_guard.inherit_loss(&inherited.facts);
-        self.fs.disk().inherit_losses(&inherited.unsaved.iter().copied().map(ObjectId::Inode).collect::<Vec<_>>());
-        inherited.facts.iter().filter(|fact| fact.is_pending()).for_each(|fact| self.mount_state.erase(*fact));
+        self.fs.disk().inherit_losses(
+            &inherited
+                .unsaved
+                .iter()
+                .copied()
+                .map(ObjectId::Inode)
+                .collect::<Vec<_>>(),
+        );
+        inherited
+            .facts
+            .iter()
+            .filter(|fact| fact.is_pending())
+            .for_each(|fact| self.mount_state.erase(*fact));
         if has_crashed {
-            // The kernel keeps access lists until it gets an invalidation, and the crashed daemon has sent none.
+            // The kernel keeps access lists until it gets an invalidation, and the crashed daemon
+            // has sent none.
             self.distrust();
         }
         // Other nodes may have changed anything meanwhile.
@@ -153,6 +248,8 @@ impl Context {
 
     /// Whether the cluster has waited for this node's restart.
     fn has_inherited_locks(&self) -> bool {
-        self.locks.as_ref().is_some_and(|locks| locks.has_inherited())
+        self.locks
+            .as_ref()
+            .is_some_and(|locks| locks.has_inherited())
     }
 }

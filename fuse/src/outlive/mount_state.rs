@@ -1,10 +1,13 @@
-//! The facts about a mount that the next daemon needs after a restart or a crash. Noting one costs no system call.
+//! The facts about a mount that the next daemon needs after a restart or a crash. Noting one costs
+//! no system call.
 //!
 //! Invariants:
 //! - The daemon notes a fact before it sends the reply that makes the kernel rely on the fact.
-//! - One process writes at a time: the daemon while it serves the mount, and otherwise the descriptor keeper.
-//! - A descriptor keeper may be older than the daemon. It skips the kinds of facts that it does not know, and the words that it
-//!   does not use. Any other change of the encoding needs a new `MAGIC`.
+//! - One process writes at a time: the daemon while it serves the mount, and otherwise the
+//!   descriptor keeper.
+//! - A descriptor keeper may be older than the daemon. It skips the kinds of facts that it does not
+//!   know, and the words that it does not use. Any other change of the encoding needs a new
+//!   `MAGIC`.
 //!
 //! Excludes: what the next daemon concludes from the facts (`inherited`).
 
@@ -68,13 +71,26 @@ pub(crate) enum Fact {
     /// An older daemon has spoiled the handles of a file, up to the one with the number `last`.
     LostLocks { node: u64, last: u64 },
     /// All calls through a handle fail. With `is_shared`, nobody can open its file for reading.
-    Spoiled { node: u64, handle: u64, is_shared: bool },
+    Spoiled {
+        node: u64,
+        handle: u64,
+        is_shared: bool,
+    },
     /// A program has lost the locks of a handle.
-    LostLock { ino: Ino, handle: u64, program: Program },
+    LostLock {
+        ino: Ino,
+        handle: u64,
+        program: Program,
+    },
     /// A program knows contents that are not durable.
     Seen(Seen),
     /// A program knew contents that a file has lost at the time `at`.
-    Witness { ino: Ino, generation: u64, program: Program, at: Ticks },
+    Witness {
+        ino: Ino,
+        generation: u64,
+        program: Program,
+        at: Ticks,
+    },
     /// A process has got no error for a call of its session that was lost at the time `at`.
     Untold { process: u32, at: Ticks, ino: Ino },
     /// A process holds a lock.
@@ -85,12 +101,18 @@ pub(crate) enum Fact {
     UnsavedByDriver { ino: u64 },
     /// An inode has lost changes, and no `fsync` has reported that.
     Unreported { ino: u64, report: Report },
-    /// A session has changed an inode, and the change is not durable. The session began before the time `at`.
+    /// A session has changed an inode, and the change is not durable. The session began before the
+    /// time `at`.
     Author { ino: u64, session: u32, at: u64 },
-    /// The session that had this id at the time `at` may change nothing. It has lost a change of `ino`, or that is 0.
+    /// The session that had this id at the time `at` may change nothing. It has lost a change of
+    /// `ino`, or that is 0.
     Blocked { session: u32, at: u64, ino: Ino },
     /// A process may store into the pages of a file.
-    Mapper { node: u64, handle: u64, process: u32 },
+    Mapper {
+        node: u64,
+        handle: u64,
+        process: u32,
+    },
     /// A mapped file had this time of change when this node last wrote it, or gave it a mapper.
     Stamp { node: u64, changed: (i64, u32) },
     /// Node 1 is a hidden root, and the file system's root has its own number.
@@ -106,7 +128,8 @@ pub(crate) struct Seen {
     /// 0 if the mount does not know it.
     pub(crate) generation: u64,
     pub(crate) program: Program,
-    /// The call has given the file's name to another one. So only that name would go back, and no open handle.
+    /// The call has given the file's name to another one. So only that name would go back, and no
+    /// open handle.
     pub(crate) is_replaced: bool,
 }
 
@@ -121,7 +144,8 @@ pub(crate) struct Report {
     pub(crate) at_rename: bool,
 }
 
-/// An inode that the kernel knows. These are many and change often, so `KernelCache` remembers their slots itself.
+/// An inode that the kernel knows. These are many and change often, so `KernelCache` remembers
+/// their slots itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Known {
     pub(crate) node: u64,
@@ -137,75 +161,213 @@ const KNOWN: u64 = 9;
 impl Fact {
     pub(crate) fn encode(self) -> Words {
         match self {
-            // An older daemon does not know the second kind. So it replaces such a mount, whose requests it would misread.
-            Fact::Greeted(Greeting { version: (major, minor), flags, is_recent }) => {
-                [if is_recent { 14 } else { 1 }, major.into(), minor.into(), flags, 0]
-            }
+            // An older daemon does not know the second kind. So it replaces such a mount, whose
+            // requests it would misread.
+            Fact::Greeted(Greeting {
+                version: (major, minor),
+                flags,
+                is_recent,
+            }) => [
+                if is_recent { 14 } else { 1 },
+                major.into(),
+                minor.into(),
+                flags,
+                0,
+            ],
             Fact::Open { handle, node } => [2, handle, node, 0, 0],
             Fact::Owner { handle, owner } => [3, handle, owner, 0, 0],
             Fact::Owes { handle } => [4, handle, 0, 0, 0],
             Fact::Failed { handle } => [5, handle, 0, 0, 0],
             Fact::LostLocks { node, last } => [6, node, last, 0, 0],
             // An older daemon reads this as `LostLocks`.
-            Fact::Spoiled { node, handle, is_shared } => [6, node, handles::number(FileHandle(handle)), handle, is_shared.into()],
-            Fact::Lock(Claim { target, owner, range, kind, pid }) => {
-                let ObjectId::Inode(ino) = target.object else { unreachable!("programs lock only files") };
-                let (is_flock, is_write) = (u64::from(target.space == LockSpace::Flock), u64::from(kind == LockKind::Write));
-                [7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32, ino, owner, range.start, range.end]
+            Fact::Spoiled {
+                node,
+                handle,
+                is_shared,
+            } => [
+                6,
+                node,
+                handles::number(FileHandle(handle)),
+                handle,
+                is_shared.into(),
+            ],
+            Fact::Lock(Claim {
+                target,
+                owner,
+                range,
+                kind,
+                pid,
+            }) => {
+                let ObjectId::Inode(ino) = target.object else {
+                    unreachable!("programs lock only files")
+                };
+                let (is_flock, is_write) = (
+                    u64::from(target.space == LockSpace::Flock),
+                    u64::from(kind == LockKind::Write),
+                );
+                [
+                    7 | is_flock << 8 | is_write << 9 | u64::from(pid) << 32,
+                    ino,
+                    owner,
+                    range.start,
+                    range.end,
+                ]
             }
             Fact::Unsaved { ino } => [8, ino, 0, 0, 0],
             // An older daemon reads this as `Unsaved`.
             Fact::UnsavedByDriver { ino } => [8, ino, 1, 0, 0],
-            Fact::Unreported { ino, report: Report { generation, at_close, at_rename } } => {
-                let flags = u64::from(generation.is_some()) | u64::from(at_close) << 1 | u64::from(at_rename) << 2;
+            Fact::Unreported {
+                ino,
+                report:
+                    Report {
+                        generation,
+                        at_close,
+                        at_rename,
+                    },
+            } => {
+                let flags = u64::from(generation.is_some())
+                    | u64::from(at_close) << 1
+                    | u64::from(at_rename) << 2;
                 [10, ino, flags, generation.unwrap_or(0), 0]
             }
             Fact::Author { ino, session, at } => [11, ino, session.into(), at, 0],
             Fact::Blocked { session, at, ino } => [12, session.into(), at, ino.0, 0],
-            Fact::Mapper { node, handle, process } => [13, node, handle, process.into(), 0],
+            Fact::Mapper {
+                node,
+                handle,
+                process,
+            } => [13, node, handle, process.into(), 0],
             Fact::HiddenRoot => [20, 0, 0, 0, 0],
             Fact::Pinned(number) => [21, number.0.into(), 0, 0, 0],
             Fact::Holder { handle, program } => [22, handle, program.0, 0, 0],
-            Fact::LostLock { ino, handle, program } => [23, ino.0, handle, program.0, 0],
-            Fact::Seen(Seen { ino, generation, program, is_replaced }) => [24, ino.0, generation, program.0, is_replaced.into()],
-            Fact::Witness { ino, generation, program, at } => [25, ino.0, generation, program.0, at.0],
+            Fact::LostLock {
+                ino,
+                handle,
+                program,
+            } => [23, ino.0, handle, program.0, 0],
+            Fact::Seen(Seen {
+                ino,
+                generation,
+                program,
+                is_replaced,
+            }) => [24, ino.0, generation, program.0, is_replaced.into()],
+            Fact::Witness {
+                ino,
+                generation,
+                program,
+                at,
+            } => [25, ino.0, generation, program.0, at.0],
             Fact::Untold { process, at, ino } => [26, process.into(), at.0, ino.0, 0],
-            Fact::Stamp { node, changed: (seconds, nanos) } => [27, node, seconds.cast_unsigned(), nanos.into(), 0],
+            Fact::Stamp {
+                node,
+                changed: (seconds, nanos),
+            } => [27, node, seconds.cast_unsigned(), nanos.into(), 0],
         }
     }
 
     pub(crate) fn decode([head, a, b, c, d]: Words) -> Option<Fact> {
         Some(match head as u8 {
-            kind @ (1 | 14) => Fact::Greeted(Greeting { version: (a as u32, b as u32), flags: c, is_recent: kind == 14 }),
+            kind @ (1 | 14) => Fact::Greeted(Greeting {
+                version: (a as u32, b as u32),
+                flags: c,
+                is_recent: kind == 14,
+            }),
             2 => Fact::Open { handle: a, node: b },
-            3 => Fact::Owner { handle: a, owner: b },
+            3 => Fact::Owner {
+                handle: a,
+                owner: b,
+            },
             4 => Fact::Owes { handle: a },
             5 => Fact::Failed { handle: a },
             6 if c == 0 => Fact::LostLocks { node: a, last: b },
-            6 => Fact::Spoiled { node: a, handle: c, is_shared: d != 0 },
+            6 => Fact::Spoiled {
+                node: a,
+                handle: c,
+                is_shared: d != 0,
+            },
             7 => {
-                let space = if head & 1 << 8 != 0 { LockSpace::Flock } else { LockSpace::Record };
-                let kind = if head & 1 << 9 != 0 { LockKind::Write } else { LockKind::Read };
-                let (target, range) = (LockTarget { object: ObjectId::Inode(a), space }, LockRange { start: c, end: d });
-                Fact::Lock(Claim { target, owner: b, range, kind, pid: (head >> 32) as u32 })
+                let space = if head & 1 << 8 != 0 {
+                    LockSpace::Flock
+                } else {
+                    LockSpace::Record
+                };
+                let kind = if head & 1 << 9 != 0 {
+                    LockKind::Write
+                } else {
+                    LockKind::Read
+                };
+                let (target, range) = (
+                    LockTarget {
+                        object: ObjectId::Inode(a),
+                        space,
+                    },
+                    LockRange { start: c, end: d },
+                );
+                Fact::Lock(Claim {
+                    target,
+                    owner: b,
+                    range,
+                    kind,
+                    pid: (head >> 32) as u32,
+                })
             }
             8 if b == 0 => Fact::Unsaved { ino: a },
             8 => Fact::UnsavedByDriver { ino: a },
             10 => {
-                let report = Report { generation: (b & 1 != 0).then_some(c), at_close: b & 2 != 0, at_rename: b & 4 != 0 };
+                let report = Report {
+                    generation: (b & 1 != 0).then_some(c),
+                    at_close: b & 2 != 0,
+                    at_rename: b & 4 != 0,
+                };
                 Fact::Unreported { ino: a, report }
             }
-            11 => Fact::Author { ino: a, session: b as u32, at: c },
-            12 => Fact::Blocked { session: a as u32, at: b, ino: Ino(c) },
-            13 => Fact::Mapper { node: a, handle: b, process: c as u32 },
+            11 => Fact::Author {
+                ino: a,
+                session: b as u32,
+                at: c,
+            },
+            12 => Fact::Blocked {
+                session: a as u32,
+                at: b,
+                ino: Ino(c),
+            },
+            13 => Fact::Mapper {
+                node: a,
+                handle: b,
+                process: c as u32,
+            },
             20 => Fact::HiddenRoot,
             21 => Fact::Pinned(SnapshotPoint(a as u32)),
-            22 => Fact::Holder { handle: a, program: Program(b) },
-            23 => Fact::LostLock { ino: Ino(a), handle: b, program: Program(c) },
-            24 => Fact::Seen(Seen { ino: Ino(a), generation: b, program: Program(c), is_replaced: d != 0 }),
-            25 => Fact::Witness { ino: Ino(a), generation: b, program: Program(c), at: Ticks(d) },
-            26 => Fact::Untold { process: a as u32, at: Ticks(b), ino: Ino(c) },
-            27 => Fact::Stamp { node: a, changed: (b.cast_signed(), c as u32) },
+            22 => Fact::Holder {
+                handle: a,
+                program: Program(b),
+            },
+            23 => Fact::LostLock {
+                ino: Ino(a),
+                handle: b,
+                program: Program(c),
+            },
+            24 => Fact::Seen(Seen {
+                ino: Ino(a),
+                generation: b,
+                program: Program(c),
+                is_replaced: d != 0,
+            }),
+            25 => Fact::Witness {
+                ino: Ino(a),
+                generation: b,
+                program: Program(c),
+                at: Ticks(d),
+            },
+            26 => Fact::Untold {
+                process: a as u32,
+                at: Ticks(b),
+                ino: Ino(c),
+            },
+            27 => Fact::Stamp {
+                node: a,
+                changed: (b.cast_signed(), c as u32),
+            },
             _ => return None,
         })
     }
@@ -217,7 +379,11 @@ impl Fact {
 
     /// The inode that such a call has changed.
     pub(crate) fn unsaved(self) -> Option<u64> {
-        if let Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } = self { Some(ino) } else { None }
+        if let Fact::Unsaved { ino } | Fact::UnsavedByDriver { ino } = self {
+            Some(ino)
+        } else {
+            None
+        }
     }
 }
 
@@ -239,8 +405,12 @@ fn head(slots: &Slots, word: Head) -> &AtomicU64 {
 
 /// The slots that were ever used, with their words.
 fn used(slots: &Slots) -> impl Iterator<Item = (Slot, Words)> {
-    let last = head(slots, Head::Last).load(SeqCst).min((slots::COUNT - 1).into()) as u32;
-    (1..=last).filter_map(NonZeroU32::new).map(|number| (Slot(number), slots.read(number.get())))
+    let last = head(slots, Head::Last)
+        .load(SeqCst)
+        .min((slots::COUNT - 1).into()) as u32;
+    (1..=last)
+        .filter_map(NonZeroU32::new)
+        .map(|number| (Slot(number), slots.read(number.get())))
 }
 
 impl MountState {
@@ -251,7 +421,10 @@ impl MountState {
     pub fn create() -> io::Result<MountState> {
         let slots = Slots::create()?;
         head(&slots, Head::Magic).store(MAGIC, SeqCst);
-        Ok(MountState { slots: Some(slots), ..MountState::default() })
+        Ok(MountState {
+            slots: Some(slots),
+            ..MountState::default()
+        })
     }
 
     /// Opens the mount state that another process has kept.
@@ -261,14 +434,26 @@ impl MountState {
     pub fn open(fd: BorrowedFd<'_>) -> io::Result<MountState> {
         let slots = Slots::open(fd.try_clone_to_owned()?)?;
         if head(&slots, Head::Magic).load(SeqCst) != MAGIC {
-            return Err(io::Error::other("the mount state has overflowed, or comes from a version that is too different"));
+            return Err(io::Error::other(
+                "the mount state has overflowed, or comes from a version that is too different",
+            ));
         }
-        let facts: HashMap<Fact, Slot> = used(&slots).filter_map(|(slot, words)| Some((Fact::decode(words)?, slot))).collect();
-        let free: Vec<Slot> = used(&slots).filter(|(_, words)| words[0] == 0).map(|(slot, _)| slot).collect();
-        Ok(MountState { slots: Some(slots), facts: facts.into(), free: free.into() })
+        let facts: HashMap<Fact, Slot> = used(&slots)
+            .filter_map(|(slot, words)| Some((Fact::decode(words)?, slot)))
+            .collect();
+        let free: Vec<Slot> = used(&slots)
+            .filter(|(_, words)| words[0] == 0)
+            .map(|(slot, _)| slot)
+            .collect();
+        Ok(MountState {
+            slots: Some(slots),
+            facts: facts.into(),
+            free: free.into(),
+        })
     }
 
-    /// A descriptor for the descriptor keeper. `None` if the mount cannot survive a crash, as before Linux 6.9.
+    /// A descriptor for the descriptor keeper. `None` if the mount cannot survive a crash, as
+    /// before Linux 6.9.
     pub fn share(&self) -> Option<OwnedFd> {
         self.greeting().filter(|greeting| greeting.can_resend())?;
         self.descriptor()
@@ -279,7 +464,13 @@ impl MountState {
     }
 
     pub(super) fn greeting(&self) -> Option<Greeting> {
-        self.facts.lock().keys().find_map(|fact| if let Fact::Greeted(greeting) = fact { Some(*greeting) } else { None })
+        self.facts.lock().keys().find_map(|fact| {
+            if let Fact::Greeted(greeting) = fact {
+                Some(*greeting)
+            } else {
+                None
+            }
+        })
     }
 
     /// Writes words into a slot that is not in use.
@@ -287,7 +478,10 @@ impl MountState {
         let slots = self.slots.as_ref()?;
         let unused = || {
             let number = u32::try_from(head(slots, Head::Last).fetch_add(1, SeqCst) + 1).ok();
-            number.filter(|number| *number < slots::COUNT).and_then(NonZeroU32::new).map(Slot)
+            number
+                .filter(|number| *number < slots::COUNT)
+                .and_then(NonZeroU32::new)
+                .map(Slot)
         };
         let slot = self.free.lock().pop().or_else(unused);
         match slot {
@@ -329,7 +523,13 @@ impl MountState {
     /// Notes an inode in its slot. Gives it a slot if it has none.
     pub(crate) fn know(&self, slot: &mut Option<Slot>, inode: Known) {
         let flags = u64::from(inode.is_file) | u64::from(inode.has_pages) << 1;
-        let words = [KNOWN, inode.node, inode.generation, inode.lookups.into(), flags];
+        let words = [
+            KNOWN,
+            inode.node,
+            inode.generation,
+            inode.lookups.into(),
+            flags,
+        ];
         match self.slots.as_ref().zip(*slot) {
             Some((slots, slot)) => slots.write(slot.0.get(), words),
             None => *slot = self.add(words),
@@ -337,14 +537,29 @@ impl MountState {
     }
 
     pub(crate) fn known(&self) -> impl Iterator<Item = (Slot, Known)> {
-        let inodes = self.slots.iter().flat_map(used).filter(|(_, words)| words[0] == KNOWN);
+        let inodes = self
+            .slots
+            .iter()
+            .flat_map(used)
+            .filter(|(_, words)| words[0] == KNOWN);
         inodes.map(|(slot, [_, node, generation, lookups, flags])| {
-            (slot, Known { node, generation, lookups: lookups as u32, is_file: flags & 1 != 0, has_pages: flags & 2 != 0 })
+            (
+                slot,
+                Known {
+                    node,
+                    generation,
+                    lookups: lookups as u32,
+                    is_file: flags & 1 != 0,
+                    has_pages: flags & 2 != 0,
+                },
+            )
         })
     }
 
     fn get(&self, word: Head) -> u64 {
-        self.slots.as_ref().map_or(0, |slots| head(slots, word).load(SeqCst))
+        self.slots
+            .as_ref()
+            .map_or(0, |slots| head(slots, word).load(SeqCst))
     }
 
     fn raise(&self, word: Head, value: u64) {
@@ -353,12 +568,22 @@ impl MountState {
         }
     }
 
-    /// The inodes of the calls that are not durable. Each has its generation, if the kernel knows the inode.
+    /// The inodes of the calls that are not durable. Each has its generation, if the kernel knows
+    /// the inode.
     pub fn unsaved(&self) -> BTreeMap<u64, Option<u64>> {
-        let unsaved = |fact| if let Fact::Unsaved { ino } = fact { Some((ino, None)) } else { None };
-        let mut inodes: BTreeMap<u64, Option<u64>> = self.facts().into_iter().filter_map(unsaved).collect();
+        let unsaved = |fact| {
+            if let Fact::Unsaved { ino } = fact {
+                Some((ino, None))
+            } else {
+                None
+            }
+        };
+        let mut inodes: BTreeMap<u64, Option<u64>> =
+            self.facts().into_iter().filter_map(unsaved).collect();
         for (_, known) in self.known() {
-            inodes.entry(known.node).and_modify(|generation| *generation = Some(known.generation));
+            inodes
+                .entry(known.node)
+                .and_modify(|generation| *generation = Some(known.generation));
         }
         inodes
     }
@@ -370,7 +595,13 @@ impl MountState {
 
     /// The snapshot that the mount shows, if it is not the live file system.
     pub fn pinned(&self) -> Option<SnapshotPoint> {
-        self.facts().into_iter().find_map(|fact| if let Fact::Pinned(number) = fact { Some(number) } else { None })
+        self.facts().into_iter().find_map(|fact| {
+            if let Fact::Pinned(number) = fact {
+                Some(number)
+            } else {
+                None
+            }
+        })
     }
 
     /// Notes that this node still holds the noted locks in an epoch.
@@ -416,40 +647,132 @@ mod tests {
     #[test]
     fn another_process_finds_the_same_facts() {
         let lock = |space, kind| {
-            let target = LockTarget { object: ObjectId::Inode(u64::MAX), space };
-            Fact::Lock(Claim { target, owner: 3, range: LockRange { start: 4, end: u64::MAX }, kind, pid: u32::MAX })
+            let target = LockTarget {
+                object: ObjectId::Inode(u64::MAX),
+                space,
+            };
+            Fact::Lock(Claim {
+                target,
+                owner: 3,
+                range: LockRange {
+                    start: 4,
+                    end: u64::MAX,
+                },
+                kind,
+                pid: u32::MAX,
+            })
         };
         let facts = [
-            Fact::Greeted(Greeting { version: (7, 45), flags: u64::MAX, is_recent: false }),
-            Fact::Greeted(Greeting { version: (7, 45), flags: 1, is_recent: true }),
+            Fact::Greeted(Greeting {
+                version: (7, 45),
+                flags: u64::MAX,
+                is_recent: false,
+            }),
+            Fact::Greeted(Greeting {
+                version: (7, 45),
+                flags: 1,
+                is_recent: true,
+            }),
             Fact::Open { handle: 1, node: 2 },
-            Fact::Owner { handle: 1, owner: 2 },
+            Fact::Owner {
+                handle: 1,
+                owner: 2,
+            },
             Fact::Owes { handle: 1 },
             Fact::Failed { handle: 1 },
             Fact::LostLocks { node: 1, last: 2 },
             lock(LockSpace::Flock, LockKind::Read),
             lock(LockSpace::Record, LockKind::Write),
             Fact::Unsaved { ino: 1 },
-            Fact::Unreported { ino: 1, report: Report { generation: Some(0), at_close: true, at_rename: false } },
-            Fact::Unreported { ino: 1, report: Report { generation: None, at_close: false, at_rename: true } },
-            Fact::Author { ino: 1, session: 2, at: 3 },
+            Fact::Unreported {
+                ino: 1,
+                report: Report {
+                    generation: Some(0),
+                    at_close: true,
+                    at_rename: false,
+                },
+            },
+            Fact::Unreported {
+                ino: 1,
+                report: Report {
+                    generation: None,
+                    at_close: false,
+                    at_rename: true,
+                },
+            },
+            Fact::Author {
+                ino: 1,
+                session: 2,
+                at: 3,
+            },
             Fact::UnsavedByDriver { ino: 1 },
-            Fact::Blocked { session: 1, at: 2, ino: Ino(3) },
-            Fact::Holder { handle: 1, program: Program(u64::MAX) },
-            Fact::Spoiled { node: 1, handle: 32, is_shared: true },
-            Fact::LostLock { ino: Ino(1), handle: 2, program: Program(3) },
-            Fact::Seen(Seen { ino: Ino(1), generation: 2, program: Program(3), is_replaced: true }),
-            Fact::Witness { ino: Ino(1), generation: 2, program: Program(3), at: Ticks(4) },
-            Fact::Untold { process: 1, at: Ticks(2), ino: Ino(3) },
-            Fact::Mapper { node: 1, handle: 2, process: 3 },
-            Fact::Stamp { node: 1, changed: (-2, 3) },
+            Fact::Blocked {
+                session: 1,
+                at: 2,
+                ino: Ino(3),
+            },
+            Fact::Holder {
+                handle: 1,
+                program: Program(u64::MAX),
+            },
+            Fact::Spoiled {
+                node: 1,
+                handle: 32,
+                is_shared: true,
+            },
+            Fact::LostLock {
+                ino: Ino(1),
+                handle: 2,
+                program: Program(3),
+            },
+            Fact::Seen(Seen {
+                ino: Ino(1),
+                generation: 2,
+                program: Program(3),
+                is_replaced: true,
+            }),
+            Fact::Witness {
+                ino: Ino(1),
+                generation: 2,
+                program: Program(3),
+                at: Ticks(4),
+            },
+            Fact::Untold {
+                process: 1,
+                at: Ticks(2),
+                ino: Ino(3),
+            },
+            Fact::Mapper {
+                node: 1,
+                handle: 2,
+                process: 3,
+            },
+            Fact::Stamp {
+                node: 1,
+                changed: (-2, 3),
+            },
             Fact::HiddenRoot,
             Fact::Pinned(SnapshotPoint(7)),
         ];
         let (mount_state, mut slot) = (MountState::create().unwrap(), None);
-        facts.iter().chain(&facts).for_each(|fact| mount_state.note(*fact));
-        let inode = Known { node: 5, generation: u64::MAX, lookups: 2, is_file: false, has_pages: true };
-        mount_state.know(&mut slot, Known { lookups: 1, ..inode });
+        facts
+            .iter()
+            .chain(&facts)
+            .for_each(|fact| mount_state.note(*fact));
+        let inode = Known {
+            node: 5,
+            generation: u64::MAX,
+            lookups: 2,
+            is_file: false,
+            has_pages: true,
+        };
+        mount_state.know(
+            &mut slot,
+            Known {
+                lookups: 1,
+                ..inode
+            },
+        );
         mount_state.know(&mut slot, inode);
         mount_state.note(Fact::Unsaved { ino: 2 });
         mount_state.erase(Fact::Unsaved { ino: 2 });
@@ -458,7 +781,11 @@ mod tests {
         assert_eq!(HashSet::from_iter(next.facts()), HashSet::from(facts));
         assert_eq!(next.known().collect::<Vec<_>>(), [(slot.unwrap(), inode)]);
         next.note(Fact::Unsaved { ino: 3 });
-        assert_eq!(next.get(Head::Last), facts.len() as u64 + 2, "the new fact takes the slot of the erased one");
+        assert_eq!(
+            next.get(Head::Last),
+            facts.len() as u64 + 2,
+            "the new fact takes the slot of the erased one"
+        );
     }
 
     #[test]

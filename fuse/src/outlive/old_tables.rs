@@ -38,19 +38,60 @@ impl OldTables {
     /// Writes the tables into a new mount state. `appendix` has the facts that version 2 adds.
     pub fn convert(self, appendix: Vec<[u64; 5]>) -> io::Result<(MountState, SavedMount)> {
         let mount_state = MountState::create()?;
-        let owners = self.owners.iter().flat_map(|(handle, all)| all.iter().map(|&owner| Fact::Owner { handle: *handle, owner }));
+        let owners = self.owners.iter().flat_map(|(handle, all)| {
+            all.iter().map(|&owner| Fact::Owner {
+                handle: *handle,
+                owner,
+            })
+        });
         owners
             .chain([Fact::Greeted(self.greeting)])
-            .chain(self.files.into_iter().map(|(handle, node)| Fact::Open { handle, node }))
-            .chain(self.losses.into_iter().map(|(node, last)| Fact::LostLocks { node, last }))
+            .chain(
+                self.files
+                    .into_iter()
+                    .map(|(handle, node)| Fact::Open { handle, node }),
+            )
+            .chain(
+                self.losses
+                    .into_iter()
+                    .map(|(node, last)| Fact::LostLocks { node, last }),
+            )
             .chain(self.owed.into_iter().map(|handle| Fact::Owes { handle }))
-            .chain(self.failed.into_iter().map(|handle| Fact::Failed { handle }))
+            .chain(
+                self.failed
+                    .into_iter()
+                    .map(|handle| Fact::Failed { handle }),
+            )
             .chain(appendix.into_iter().filter_map(Fact::decode))
             .for_each(|fact| mount_state.note(fact));
-        let mut saved_mount = SavedMount { opened: self.opened, removed: [].into(), twins: self.twins, locked: self.locked };
-        for OldInode { node, generation, lookups, is_file, has_pages, last_attributes } in self.inodes {
-            mount_state.know(&mut None, Known { node, generation, lookups, is_file, has_pages });
-            saved_mount.removed.extend(last_attributes.map(|last| (node, last)));
+        let mut saved_mount = SavedMount {
+            opened: self.opened,
+            removed: [].into(),
+            twins: self.twins,
+            locked: self.locked,
+        };
+        for OldInode {
+            node,
+            generation,
+            lookups,
+            is_file,
+            has_pages,
+            last_attributes,
+        } in self.inodes
+        {
+            mount_state.know(
+                &mut None,
+                Known {
+                    node,
+                    generation,
+                    lookups,
+                    is_file,
+                    has_pages,
+                },
+            );
+            saved_mount
+                .removed
+                .extend(last_attributes.map(|last| (node, last)));
         }
         Ok((mount_state, saved_mount))
     }

@@ -1,6 +1,7 @@
 //! Numbered slots of five words, in memory that outlives this process.
 //!
-//! Invariant: a slot's first word says whether it is in use. A writer stores that word last, so a crash leaves no half-made slot.
+//! Invariant: a slot's first word says whether it is in use. A writer stores that word last, so a
+//! crash leaves no half-made slot.
 //!
 //! Excludes: what the words mean, and which slots are free (`mount_state`).
 
@@ -17,7 +18,11 @@ pub(crate) type Words = [u64; 5];
 type Slot = [AtomicU64; 5];
 
 /// A slot takes memory only after its first use.
-pub(super) const COUNT: u32 = if cfg!(target_pointer_width = "64") { 1 << 26 } else { 1 << 22 };
+pub(super) const COUNT: u32 = if cfg!(target_pointer_width = "64") {
+    1 << 26
+} else {
+    1 << 22
+};
 const BYTES: NonZeroUsize = NonZeroUsize::new(COUNT as usize * size_of::<Slot>()).unwrap();
 
 #[derive(Debug)]
@@ -41,27 +46,49 @@ impl Slots {
     pub(super) fn open(fd: OwnedFd) -> io::Result<Slots> {
         let file = File::from(fd);
         if file.metadata()?.len() != BYTES.get() as u64 {
-            return Err(io::Error::other("the mount state has another size than this version expects"));
+            return Err(io::Error::other(
+                "the mount state has another size than this version expects",
+            ));
         }
-        // SAFETY: the kernel chooses an unused address. The file has the size of the mapping, and no process truncates it.
-        let start = unsafe { mmap(None, BYTES, ProtFlags::PROT_READ | ProtFlags::PROT_WRITE, MapFlags::MAP_SHARED, &file, 0) }?;
+        // SAFETY: the kernel chooses an unused address. The file has the size of the mapping, and
+        // no process truncates it.
+        let start = unsafe {
+            mmap(
+                None,
+                BYTES,
+                ProtFlags::PROT_READ | ProtFlags::PROT_WRITE,
+                MapFlags::MAP_SHARED,
+                &file,
+                0,
+            )
+        }?;
         // SAFETY: the advice changes no contents. It keeps gigabytes of zeros out of core dumps.
         let _ = unsafe { madvise(start, BYTES.get(), MmapAdvise::MADV_DONTDUMP) };
-        Ok(Slots { file, start: start.cast() })
+        Ok(Slots {
+            file,
+            start: start.cast(),
+        })
     }
 
     pub(super) fn slot(&self, number: u32) -> &Slot {
-        // SAFETY: the mapping has `COUNT` aligned slots until `drop`. All bits are valid, and all processes use atomic accesses.
+        // SAFETY: the mapping has `COUNT` aligned slots until `drop`. All bits are valid, and all
+        // processes use atomic accesses.
         let all = unsafe { std::slice::from_raw_parts(self.start.as_ptr(), COUNT as usize) };
         &all[number as usize]
     }
 
     pub(super) fn read(&self, number: u32) -> Words {
-        self.slot(number).each_ref().map(|word| word.load(Ordering::Acquire))
+        self.slot(number)
+            .each_ref()
+            .map(|word| word.load(Ordering::Acquire))
     }
 
     pub(super) fn write(&self, number: u32, words: Words) {
-        self.slot(number).iter().zip(words).rev().for_each(|(word, value)| word.store(value, Ordering::Release));
+        self.slot(number)
+            .iter()
+            .zip(words)
+            .rev()
+            .for_each(|(word, value)| word.store(value, Ordering::Release));
     }
 
     pub(super) fn clear(&self, number: u32) {

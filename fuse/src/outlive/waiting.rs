@@ -10,8 +10,8 @@
 //! | FLUSH | Each `exec` and `exit` closes descriptors, also in the shell that starts the next daemon. |
 //! | a request of `umount` | Users must be able to remove the mount. |
 //!
-//! All others return to the kernel's queue for the next daemon. The descriptor keeper drops FORGET, which costs that
-//! daemon one idle record.
+//! All others return to the kernel's queue for the next daemon. The descriptor keeper drops FORGET,
+//! which costs that daemon one idle record.
 
 use super::mount_state::{Fact, MountState};
 use crate::caller::{Fate, Thread};
@@ -38,11 +38,13 @@ const BUFFER_BYTES: usize = TRANSFER_MAX as usize + 8192;
 enum Kind {
     /// A second execution has the effect of one.
     Repeatable,
-    /// The kernel writes back a mapped page. That is repeatable, but the kernel never repeats it, and no program gets its error.
+    /// The kernel writes back a mapped page. That is repeatable, but the kernel never repeats it,
+    /// and no program gets its error.
     Page,
     /// It is repeatable, and often in flight for hours.
     LockWait,
-    /// It is repeatable, and no thread waits for it. Without it, the file and its locks would stay forever.
+    /// It is repeatable, and no thread waits for it. Without it, the file and its locks would stay
+    /// forever.
     Release,
     Flush {
         handle: u64,
@@ -64,27 +66,38 @@ struct Request {
 }
 
 impl Request {
-    /// Reads a `fuse_in_header` and its arguments (include/uapi/linux/fuse.h). `None` if the kernel expects no reply.
+    /// Reads a `fuse_in_header` and its arguments (include/uapi/linux/fuse.h). `None` if the kernel
+    /// expects no reply.
     fn parse(bytes: &[u8]) -> Option<Request> {
         let word = |at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
         let long = |at: usize| Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
         let kind = match word(4)? {
             // FORGET, INTERRUPT, BATCH_FORGET
             2 | 36 | 42 => return None,
-            // LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL, LSEEK, STATX
+            // LOOKUP, GETATTR, READLINK, READ, STATFS, GETXATTR, LISTXATTR, ACCESS, IOCTL, POLL,
+            // LSEEK, STATX
             1 | 3 | 5 | 15 | 17 | 22 | 23 | 34 | 39 | 40 | 46 | 52 => Kind::Repeatable,
-            // OPEN, FSYNC, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, GETLK, SETLK, READDIRPLUS, SYNCFS
+            // OPEN, FSYNC, OPENDIR, READDIR, RELEASEDIR, FSYNCDIR, GETLK, SETLK, READDIRPLUS,
+            // SYNCFS
             14 | 20 | 27 | 28 | 29 | 30 | 31 | 32 | 44 | 50 => Kind::Repeatable,
             // WRITE with `FUSE_WRITE_CACHE`
             16 if word(60)? & 1 != 0 => Kind::Page,
             16 => Kind::Write { handle: long(40)? },
             18 => Kind::Release,
-            25 => Kind::Flush { handle: long(40)?, owner: long(56)? },
+            25 => Kind::Flush {
+                handle: long(40)?,
+                owner: long(56)?,
+            },
             33 => Kind::LockWait,
             38 => Kind::Destroy,
             _ => Kind::Change,
         };
-        Some(Request { number: long(8)?, node: long(16)?, thread: word(32)?, kind })
+        Some(Request {
+            number: long(8)?,
+            node: long(16)?,
+            thread: word(32)?,
+            kind,
+        })
     }
 
     /// The number that stays the same when the kernel sends the request again.
@@ -112,18 +125,31 @@ pub struct HeldRequests {
 }
 
 impl HeldRequests {
-    /// Takes over from a daemon that has crashed. `suspects` come from [`HeldRequests::close`] after the crash before.
+    /// Takes over from a daemon that has crashed. `suspects` come from [`HeldRequests::close`]
+    /// after the crash before.
     ///
     /// # Errors
     /// If the mount is gone, or no daemon could use its mount state.
-    pub fn open(fuse: &OwnedFd, mount_state: &OwnedFd, suspects: &BTreeSet<u64>) -> io::Result<HeldRequests> {
+    pub fn open(
+        fuse: &OwnedFd,
+        mount_state: &OwnedFd,
+        suspects: &BTreeSet<u64>,
+    ) -> io::Result<HeldRequests> {
         let device = Device::new(clone_device(fuse.as_raw_fd(), OFlag::O_NONBLOCK)?);
-        let (mount_state, mut locks) = (MountState::open(mount_state.as_fd())?, HashMap::<_, Vec<_>>::new());
+        let (mount_state, mut locks) = (
+            MountState::open(mount_state.as_fd())?,
+            HashMap::<_, Vec<_>>::new(),
+        );
         let mut mappers = HashMap::<_, Vec<_>>::new();
         for fact in mount_state.facts() {
             match fact {
-                Fact::Lock(claim) => locks.entry((claim.target.object, claim.owner)).or_default().push(fact),
-                Fact::Mapper { node, process, .. } => mappers.entry(node).or_default().push(Thread(process)),
+                Fact::Lock(claim) => locks
+                    .entry((claim.target.object, claim.owner))
+                    .or_default()
+                    .push(fact),
+                Fact::Mapper { node, process, .. } => {
+                    mappers.entry(node).or_default().push(Thread(process))
+                }
                 _ => {}
             }
         }
@@ -138,11 +164,17 @@ impl HeldRequests {
             suspects: BTreeSet::new(),
             refused_groups: BTreeSet::new(),
         };
-        // The daemon never saw the requests in the kernel's queue. It had received all others that the kernel sends again.
-        let unseen: BTreeSet<u64> = held_requests.receive()?.iter().map(Request::identity).collect();
+        // The daemon never saw the requests in the kernel's queue. It had received all others that
+        // the kernel sends again.
+        let unseen: BTreeSet<u64> = held_requests
+            .receive()?
+            .iter()
+            .map(Request::identity)
+            .collect();
         held_requests.device.resend()?;
         for request in held_requests.receive()? {
-            let was_received = request.number & RESENT != 0 && !unseen.contains(&request.identity());
+            let was_received =
+                request.number & RESENT != 0 && !unseen.contains(&request.identity());
             let is_risky = match request.kind {
                 Kind::Write { .. } | Kind::Change => true,
                 Kind::Repeatable | Kind::Page => suspects.contains(&request.identity()),
@@ -151,7 +183,9 @@ impl HeldRequests {
             if was_received && is_risky {
                 held_requests.refuse(request, Errno::EIO);
             } else {
-                held_requests.suspects.extend(was_received.then(|| request.identity()));
+                held_requests
+                    .suspects
+                    .extend(was_received.then(|| request.identity()));
                 held_requests.admit(request);
             }
         }
@@ -164,7 +198,11 @@ impl HeldRequests {
             match self.device.receive(&mut self.buffer) {
                 Ok(bytes) => requests.extend(Request::parse(bytes)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(requests),
-                Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::NotFound) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::Interrupted | io::ErrorKind::NotFound
+                    ) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -173,14 +211,25 @@ impl HeldRequests {
     fn admit(&mut self, request: Request) {
         match request.kind {
             Kind::Flush { handle, owner } => {
-                let locks = self.locks.remove(&(ObjectId::Inode(request.node), owner)).unwrap_or_default();
-                locks.into_iter().chain([Fact::Owner { handle, owner }]).for_each(|fact| self.mount_state.erase(fact));
-                let has_lost =
-                    self.mount_state.has(Fact::Owes { handle }) || self.mount_state.has(Fact::Unsaved { ino: request.node });
-                self.answer(request, (has_lost && handles::is_direct(FileHandle(handle))).then_some(Errno::EIO));
+                let locks = self
+                    .locks
+                    .remove(&(ObjectId::Inode(request.node), owner))
+                    .unwrap_or_default();
+                locks
+                    .into_iter()
+                    .chain([Fact::Owner { handle, owner }])
+                    .for_each(|fact| self.mount_state.erase(fact));
+                let has_lost = self.mount_state.has(Fact::Owes { handle })
+                    || self.mount_state.has(Fact::Unsaved { ino: request.node });
+                self.answer(
+                    request,
+                    (has_lost && handles::is_direct(FileHandle(handle))).then_some(Errno::EIO),
+                );
             }
             Kind::Release => {}
-            kind if kind == Kind::Destroy || Thread(request.thread).is_umount() => self.refuse(request, Errno::ENOTCONN),
+            kind if kind == Kind::Destroy || Thread(request.thread).is_umount() => {
+                self.refuse(request, Errno::ENOTCONN)
+            }
             _ => self.waiting.push(request),
         }
     }
@@ -188,7 +237,8 @@ impl HeldRequests {
     fn answer(&mut self, request: Request, error: Option<Errno>) {
         if error == Some(Errno::EIO) {
             // The thread may exit as soon as it has the answer.
-            self.refused_groups.extend(Thread(request.thread).control_group());
+            self.refused_groups
+                .extend(Thread(request.thread).control_group());
         }
         // This fails only if the mount is gone, which the next `receive` reports.
         let _ = self.device.answer(request.number, error);
@@ -210,24 +260,35 @@ impl HeldRequests {
     /// If the mount is gone.
     pub fn listen(&mut self, time: Duration) -> io::Result<()> {
         self.device.has_requests_within(time);
-        self.receive().map(|arrived| arrived.into_iter().for_each(|request| self.admit(request)))
+        self.receive()
+            .map(|arrived| arrived.into_iter().for_each(|request| self.admit(request)))
     }
 
-    /// Lets the threads go that are being killed, or that wait for a lock and have got a signal. Call this regularly.
+    /// Lets the threads go that are being killed, or that wait for a lock and have got a signal.
+    /// Call this regularly.
     pub fn release_signalled(&mut self) {
-        let is_shared = |node| self.mappers.get(&node).is_some_and(|all| all.iter().any(|mapper| mapper.fate() == Fate::Alive));
+        let is_shared = |node| {
+            self.mappers
+                .get(&node)
+                .is_some_and(|all| all.iter().any(|mapper| mapper.fate() == Fate::Alive))
+        };
         let goes = |request: &mut Request| match request.kind {
             Kind::LockWait => Thread(request.thread).is_interrupted(),
             Kind::Page => Thread(request.thread).is_killed() && !is_shared(request.node),
             _ => Thread(request.thread).is_killed(),
         };
         let signalled: Vec<Request> = self.waiting.extract_if(.., goes).collect();
-        signalled.into_iter().for_each(|request| self.refuse(request, Errno::EINTR));
+        signalled
+            .into_iter()
+            .for_each(|request| self.refuse(request, Errno::EINTR));
     }
 
-    /// Fails all waiting requests. A thread of the crashed daemon may wait for a page that one of them has locked.
+    /// Fails all waiting requests. A thread of the crashed daemon may wait for a page that one of
+    /// them has locked.
     pub fn clear(&mut self) {
-        std::mem::take(&mut self.waiting).into_iter().for_each(|request| self.refuse(request, Errno::EIO));
+        std::mem::take(&mut self.waiting)
+            .into_iter()
+            .for_each(|request| self.refuse(request, Errno::EIO));
     }
 
     /// The control groups whose threads have got `EIO` since the last call.
@@ -235,7 +296,8 @@ impl HeldRequests {
         std::mem::take(&mut self.refused_groups)
     }
 
-    /// Returns the requests to the kernel's queue, for the next daemon. The result is for the next [`HeldRequests::open`].
+    /// Returns the requests to the kernel's queue, for the next daemon. The result is for the next
+    /// [`HeldRequests::open`].
     ///
     /// # Errors
     /// If the mount is gone.

@@ -1,4 +1,5 @@
-//! Changes of an inode by programs: writes, reservations, copies and new attributes. The steps around every such change are here.
+//! Changes of an inode by programs: writes, reservations, copies and new attributes. The steps
+//! around every such change are here.
 
 use super::context::{Context, LOOK};
 use crate::caller::{Rights, permissions};
@@ -42,15 +43,29 @@ pub(crate) struct Change<'a> {
     pub(crate) append: Option<u64>,
     /// Whether the kernel writes back pages of a mapping.
     pub(crate) stored: bool,
-    /// With `Some`, the change is durable before the reply. `true` limits this to the data and the metadata needed to read it.
+    /// With `Some`, the change is durable before the reply. `true` limits this to the data and the
+    /// metadata needed to read it.
     pub(crate) sync: Option<bool>,
 }
 
 impl<'a> Change<'a> {
-    /// A reservation or a copy. The kernel sends no flags with these, so the handle says whether they are synchronous.
-    pub(crate) fn of(caller: &'a Rights, target: (INodeNo, FileHandle), source: Option<(INodeNo, FileHandle)>) -> Self {
+    /// A reservation or a copy. The kernel sends no flags with these, so the handle says whether
+    /// they are synchronous.
+    pub(crate) fn of(
+        caller: &'a Rights,
+        target: (INodeNo, FileHandle),
+        source: Option<(INodeNo, FileHandle)>,
+    ) -> Self {
         let sync = super::handles::is_synchronous(target.1).then_some(false);
-        Change { caller, target, source, set_ids: SetIds::Depend, append: None, stored: false, sync }
+        Change {
+            caller,
+            target,
+            source,
+            set_ids: SetIds::Depend,
+            append: None,
+            stored: false,
+            sync,
+        }
     }
 }
 
@@ -61,39 +76,72 @@ impl Context {
     }
 
     /// Changes attributes for a program. `None`: no program has asked for this size.
-    pub(crate) async fn set_attributes(&self, asked: AttributeChange<'_>) -> Option<Result<Attributes, FsError>> {
-        let AttributeChange { caller, ino, handle, change, exact_times, checked } = asked;
+    pub(crate) async fn set_attributes(
+        &self,
+        asked: AttributeChange<'_>,
+    ) -> Option<Result<Attributes, FsError>> {
+        let AttributeChange {
+            caller,
+            ino,
+            handle,
+            change,
+            exact_times,
+            checked,
+        } = asked;
         let (thread, node) = (caller.thread, self.ino(ino));
-        if let Err(error) = self.admit_to(Source::Thread(thread), node, change.size.is_some()).await {
+        if let Err(error) = self
+            .admit_to(Source::Thread(thread), node, change.size.is_some())
+            .await
+        {
             return Some(Err(error));
         }
-        if change.size.is_some() && handle.is_some_and(|handle| self.handles.has_failed(handle)) && !thread.sets_size().await {
-            // After a failed asynchronous write the kernel truncates the file, and would discard data that other nodes have written.
+        if change.size.is_some()
+            && handle.is_some_and(|handle| self.handles.has_failed(handle))
+            && !thread.sets_size().await
+        {
+            // After a failed asynchronous write the kernel truncates the file, and would discard
+            // data that other nodes have written.
             return None;
         }
-        // A new size comes with a new time, and the kernel writes nothing back while it sets a size.
+        // A new size comes with a new time, and the kernel writes nothing back while it sets a
+        // size.
         if change.mtime.is_some() && change.size.is_none() {
             self.write_back(ino, thread.0).await;
         }
         let changing = change.size.and_then(|_| self.change(ino.0, thread.0, None));
         let allowed = || !handle.is_some_and(|handle| self.loss_guard.is_spoiled(ino.0, handle));
-        let (is_privileged, is_in_group) = (|| permissions::keeps_set_ids(caller), |gid| permissions::acts_as_group(caller, gid));
-        let terms =
-            Terms { kill: change.size.is_some(), is_privileged: &is_privileged, is_in_group: &is_in_group, allowed: &allowed };
+        let (is_privileged, is_in_group) = (
+            || permissions::keeps_set_ids(caller),
+            |gid| permissions::acts_as_group(caller, gid),
+        );
+        let terms = Terms {
+            kill: change.size.is_some(),
+            is_privileged: &is_privileged,
+            is_in_group: &is_in_group,
+            allowed: &allowed,
+        };
         let (is_empty, matters) = (change == SetAttributes::default(), AtomicBool::new(false));
         let permit = |found: &Attributes, set: SetAttributes| {
             let is_other = |to: Option<u32>, from| to.is_some_and(|to| to != from);
-            // Before most permission checks the kernel asks for the mode again. It uses its cached mode to decide who may link to a
-            // program, or set attributes of a sticky directory.
-            let special = set.mode.is_some_and(|mode| (mode ^ found.mode) & 0o7000 != 0);
-            matters.store(is_other(set.uid, found.uid) || is_other(set.gid, found.gid) || special, Relaxed);
+            // Before most permission checks the kernel asks for the mode again. It uses its cached
+            // mode to decide who may link to a program, or set attributes of a sticky directory.
+            let special = set
+                .mode
+                .is_some_and(|mode| (mode ^ found.mode) & 0o7000 != 0);
+            matters.store(
+                is_other(set.uid, found.uid) || is_other(set.gid, found.gid) || special,
+                Relaxed,
+            );
             match (is_empty, self.is_checked(checked, found)) {
                 (true, _) => permissions::empty_change(caller, found).map(|()| set),
                 (false, true) => Ok(set),
                 (false, false) => permissions::change(caller, exact_times, found, set),
             }
         };
-        let mut result = self.fs.set_attributes_with(node, change, terms, &permit).await;
+        let mut result = self
+            .fs
+            .set_attributes_with(node, change, terms, &permit)
+            .await;
         if is_empty && result == Err(FsError::NotPermitted) && !thread.chowns().await {
             // The kernel asks this before a write by any user. The write itself clears the bits.
             result = self.fs.attributes(node).await;
@@ -119,24 +167,38 @@ impl Context {
         }
     }
 
-    /// Changes a file's data for a program. `body` makes the change on the terms that it gets, and returns what the change did.
+    /// Changes a file's data for a program. `body` makes the change on the terms that it gets, and
+    /// returns what the change did.
     ///
-    /// - The change fails with `EIO` if a loss has spoiled one of the handles. That can happen while it waits for a
-    ///   token. The same holds if the loss guard refuses the change.
+    /// - The change fails with `EIO` if a loss has spoiled one of the handles. That can happen
+    ///   while it waits for a token. The same holds if the loss guard refuses the change.
     /// - Until the reply, this node does not rely on the attributes that the kernel has cached.
     pub(crate) async fn modify<T>(
         &self,
         change: Change<'_>,
         body: impl AsyncFnOnce(Terms<'_>) -> Result<(T, Reach), FsError>,
     ) -> Result<T, FsError> {
-        let Change { caller, target, source, set_ids, append, stored, sync } = change;
+        let Change {
+            caller,
+            target,
+            source,
+            set_ids,
+            append,
+            stored,
+            sync,
+        } = change;
         let (ino, handle) = target;
-        let is_spoiled = |(ino, handle): (INodeNo, FileHandle)| self.loss_guard.is_spoiled(ino.0, handle);
+        let is_spoiled =
+            |(ino, handle): (INodeNo, FileHandle)| self.loss_guard.is_spoiled(ino.0, handle);
         let allowed = || !is_spoiled(target) && !source.is_some_and(is_spoiled);
         let is_in_group = |gid| permissions::acts_as_group(caller, gid);
         let is_privileged = || set_ids == SetIds::Depend && permissions::keeps_set_ids(caller);
-        let terms =
-            Terms { kill: set_ids != SetIds::Keep, is_privileged: &is_privileged, is_in_group: &is_in_group, allowed: &allowed };
+        let terms = Terms {
+            kill: set_ids != SetIds::Keep,
+            is_privileged: &is_privileged,
+            is_in_group: &is_in_group,
+            allowed: &allowed,
+        };
         let author = match sync {
             _ if stored => Source::Mappings,
             Some(_) => Source::Synchronous(caller.thread),
@@ -156,7 +218,8 @@ impl Context {
             }
             Ok(value)
         };
-        // A killed program must be able to exit while the cluster is out of reach, unless a living one shares its pages.
+        // A killed program must be able to exit while the cluster is out of reach, unless a living
+        // one shares its pages.
         let is_given_up = async {
             caller.thread.killed().await;
             self.is_stuck().await;
@@ -164,7 +227,14 @@ impl Context {
                 tokio::time::sleep(LOOK).await;
             }
         };
-        let is_stopping = async { drop(self.refuses_stores.subscribe().wait_for(|refuses| *refuses).await) };
+        let is_stopping = async {
+            drop(
+                self.refuses_stores
+                    .subscribe()
+                    .wait_for(|refuses| *refuses)
+                    .await,
+            )
+        };
         let result = tokio::select! {
             biased;
             result = result => result,
@@ -175,7 +245,9 @@ impl Context {
             Err(FsError::Refused) if stored => self.drop_stores(self.ino(ino)),
             Err(_) if stored && is_spoiled(target) => self.drop_stores(self.ino(ino)),
             // A flag of `chattr` or the role forbids these stores. No acknowledged data is lost.
-            Err(FsError::NotPermitted | FsError::ReadOnly) if stored => self.hide_stores(self.ino(ino)),
+            Err(FsError::NotPermitted | FsError::ReadOnly) if stored => {
+                self.hide_stores(self.ino(ino))
+            }
             _ => {}
         }
         if let Some(changing) = changing {

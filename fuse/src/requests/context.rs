@@ -1,6 +1,7 @@
 //! The state that the requests of one mount share, and their common steps.
 //!
-//! Excludes: the requests (`fuse`), replies with inodes (`publish`), what the kernel has cached (`cached`), notifications (`invalidate`).
+//! Excludes: the requests (`fuse`), replies with inodes (`publish`), what the kernel has cached
+//! (`cached`), notifications (`invalidate`).
 
 use super::handles::{self, Handles};
 use super::linger::Linger;
@@ -38,7 +39,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-/// Once this node has been unable to make anything durable for this long, closing a file no longer waits for the cluster.
+/// Once this node has been unable to make anything durable for this long, closing a file no longer
+/// waits for the cluster.
 const STUCK: Duration = Duration::from_secs(2);
 /// How often a close checks for that.
 pub(super) const LOOK: Duration = Duration::from_millis(100);
@@ -88,15 +90,18 @@ pub(crate) struct Mount {
     pub(crate) notices: Option<Arc<Notices>>,
     pub(crate) renames: Renames,
     pub(crate) vanished: Vanished,
-    /// Which programs still need a report of lost data; shared by all mounts of the file system on this node.
+    /// Which programs still need a report of lost data; shared by all mounts of the file system on
+    /// this node.
     pub(crate) reports: Arc<Reports>,
     pub(crate) on_loss: Arc<OnceLock<Box<OnLoss>>>,
     pub(crate) handles: Handles,
-    /// Whether the mount refuses the mapped pages that would have to wait, because the daemon stops.
+    /// Whether the mount refuses the mapped pages that would have to wait, because the daemon
+    /// stops.
     pub(crate) refuses_stores: watch::Sender<bool>,
     pub(crate) loss_guard: Arc<LossGuard>,
     pub(crate) twins: Twins,
-    /// The kernel allows shared mappings of files that bypass its page cache (`FUSE_DIRECT_IO_ALLOW_MMAP`).
+    /// The kernel allows shared mappings of files that bypass its page cache
+    /// (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     pub(crate) maps_direct: AtomicBool,
     /// Cluster-wide file locks. Without them the kernel manages locks, for this node alone.
     pub(crate) locks: Option<Arc<Locks>>,
@@ -109,35 +114,57 @@ pub(crate) struct Mount {
 
 impl Context {
     pub(crate) fn for_request(&self) -> Arc<Context> {
-        Arc::new(Context { fs: self.fs.for_call(Some(self.id)), mount: self.mount.clone() })
+        Arc::new(Context {
+            fs: self.fs.for_call(Some(self.id)),
+            mount: self.mount.clone(),
+        })
     }
 
-    /// Converts the kernel's inode number to the file system's. The request then accepts only the generation that the kernel has.
+    /// Converts the kernel's inode number to the file system's. The request then accepts only the
+    /// generation that the kernel has.
     pub(crate) fn ino(&self, node: INodeNo) -> Ino {
         if self.identity.is_root(node) {
             return self.fs.root();
         }
-        if let Some((call, generation)) = self.fs.call().and_then(|call| Some((call, self.cache.generation(node.0)?))) {
+        if let Some((call, generation)) = self
+            .fs
+            .call()
+            .and_then(|call| Some((call, self.cache.generation(node.0)?)))
+        {
             call.expect(Ino(node.0), generation);
         }
         Ino(node.0)
     }
 
-    /// Lets the request change a file, or the names in a directory. The loss guard checks each of its commits again.
+    /// Lets the request change a file, or the names in a directory. The loss guard checks each of
+    /// its commits again.
     ///
     /// # Errors
-    /// `Refused` if the source may change nothing, and `ReadOnly` in a replica or a read-only mount.
+    /// `Refused` if the source may change nothing, and `ReadOnly` in a replica or a read-only
+    /// mount.
     pub(crate) async fn admit(&self, source: Source, ino: Ino) -> Result<(), FsError> {
         self.admit_to(source, ino, false).await
     }
 
     /// Like `admit`. With `contents`, the request changes the data or the size of the file.
-    pub(crate) async fn admit_to(&self, source: Source, ino: Ino, contents: bool) -> Result<(), FsError> {
+    pub(crate) async fn admit_to(
+        &self,
+        source: Source,
+        ino: Ino,
+        contents: bool,
+    ) -> Result<(), FsError> {
         if self.is_read_only {
             return Err(FsError::ReadOnly);
         }
         self.loss_guard.make_space(self.fs.disk()).await;
-        let author = self.loss_guard.admit(source, ino, contents.then(|| self.cache.generation(ino.0).unwrap_or(0))).await?;
+        let author = self
+            .loss_guard
+            .admit(
+                source,
+                ino,
+                contents.then(|| self.cache.generation(ino.0).unwrap_or(0)),
+            )
+            .await?;
         let process = author.process();
         self.fs.act_for(author, process)
     }
@@ -149,7 +176,9 @@ impl Context {
 
     /// Whether the mount has all features that this version asks the kernel for.
     pub(crate) fn is_recent(&self) -> bool {
-        self.greeting.get().is_some_and(|greeting| greeting.is_recent)
+        self.greeting
+            .get()
+            .is_some_and(|greeting| greeting.is_recent)
     }
 
     /// Makes everything durable that any node has written.
@@ -164,10 +193,15 @@ impl Context {
         flushed
     }
 
-    /// Like `flush_all`. Also fails if this node has lost data and the thread's process has had no report of it.
+    /// Like `flush_all`. Also fails if this node has lost data and the thread's process has had no
+    /// report of it.
     pub(crate) async fn sync_all(&self, thread: u32) -> Result<(), FsError> {
         self.flush_all().await?;
-        if self.reports.owes(thread).await { Err(FsError::Disk(sld::DiskError::Lost)) } else { Ok(()) }
+        if self.reports.owes(thread).await {
+            Err(FsError::Disk(sld::DiskError::Lost))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns once this node has been unable to make anything durable for a while.
@@ -177,9 +211,13 @@ impl Context {
         }
     }
 
-    /// Waits for the work of closing a file, but not for long if the cluster is stuck. Until the reply the process cannot exit,
-    /// and the mount stays busy. Unfinished work continues in the background.
-    pub(crate) async fn close_with<T>(&self, closing: impl Future<Output = T> + Send + 'static) -> Option<T> {
+    /// Waits for the work of closing a file, but not for long if the cluster is stuck. Until the
+    /// reply the process cannot exit, and the mount stays busy. Unfinished work continues in the
+    /// background.
+    pub(crate) async fn close_with<T>(
+        &self,
+        closing: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
         let mut closing = Box::pin(closing);
         tokio::select! {
             biased;
@@ -197,8 +235,9 @@ impl Context {
         None
     }
 
-    /// Closes the files that are open when the mount ends, and releases their locks. After an abort the kernel reports no
-    /// closes. Other nodes would wait for these locks, and removed files would keep their space.
+    /// Closes the files that are open when the mount ends, and releases their locks. After an abort
+    /// the kernel reports no closes. Other nodes would wait for these locks, and removed files
+    /// would keep their space.
     pub(crate) fn close_abandoned(&self) {
         for (handle, node) in self.handles.claim_all() {
             let unlocked = self.close_locks(INodeNo(node), self.handles.released(node, handle));
@@ -216,10 +255,15 @@ impl Context {
         }
     }
 
-    /// The inode behind an open file. Checks the handle last, because a reuse of the number retires the handle first.
+    /// The inode behind an open file. Checks the handle last, because a reuse of the number retires
+    /// the handle first.
     pub(crate) fn file(&self, node: INodeNo, handle: FileHandle) -> Result<Ino, Errno> {
         let ino = self.ino(node);
-        if self.loss_guard.is_spoiled(node.0, handle) { Err(Errno::EIO) } else { Ok(ino) }
+        if self.loss_guard.is_spoiled(node.0, handle) {
+            Err(Errno::EIO)
+        } else {
+            Ok(ino)
+        }
     }
 
     /// Lists a directory. If `unnoticed` is set, leaves the access time unchanged.
@@ -236,7 +280,11 @@ impl Context {
             self.fs.check_complete(ino).await?;
         }
         match unnoticed {
-            true => self.fs.read_directory_unnoticed(ino, offset, sink, detail).await,
+            true => {
+                self.fs
+                    .read_directory_unnoticed(ino, offset, sink, detail)
+                    .await
+            }
             false => self.fs.read_directory(ino, offset, sink, detail).await,
         }
     }
@@ -248,11 +296,14 @@ impl Context {
         }
     }
 
-    /// An inode has a new owner, group, set-id bits or sticky bit. Kernels check permissions against cached attributes: to set
-    /// attributes, to remove from a sticky directory, and to link to a program. So every kernel that may do such a check
-    /// refreshes them before the change returns.
+    /// An inode has a new owner, group, set-id bits or sticky bit. Kernels check permissions
+    /// against cached attributes: to set attributes, to remove from a sticky directory, and to link
+    /// to a program. So every kernel that may do such a check refreshes them before the change
+    /// returns.
     pub(crate) async fn announce(&self, ino: INodeNo) {
-        let Some(notices) = self.notices.clone() else { return };
+        let Some(notices) = self.notices.clone() else {
+            return;
+        };
         let changed = self.ino(ino);
         if self.cache.is_private(ino.0) && !self.siblings.has_others() {
             return;
@@ -269,15 +320,22 @@ impl Context {
         let _ = sent.await;
     }
 
-    /// Makes the kernel ask for attributes again. Returns how long to wait before anything relies on this.
+    /// Makes the kernel ask for attributes again. Returns how long to wait before anything relies
+    /// on this.
     pub(crate) fn forget_attributes(&self, ino: u64) -> Duration {
         let cache = self.cache.clone();
-        self.invalidator.forget_attributes(ino, move || cache.contains(ino))
+        self.invalidator
+            .forget_attributes(ino, move || cache.contains(ino))
     }
 
-    /// Hold this guard while a thread changes a file's data, until just before the reply. `append`: where the kernel expects the
-    /// appended data to end.
-    pub(crate) fn change(&self, ino: u64, thread: u32, append: Option<u64>) -> Option<Changing<'_>> {
+    /// Hold this guard while a thread changes a file's data, until just before the reply. `append`:
+    /// where the kernel expects the appended data to end.
+    pub(crate) fn change(
+        &self,
+        ino: u64,
+        thread: u32,
+        append: Option<u64>,
+    ) -> Option<Changing<'_>> {
         let (changing, cached) = self.cache.change(ino, thread, append);
         if cached {
             self.forget_attributes(ino);
@@ -290,8 +348,8 @@ impl Context {
         self.handles.may_be_mapped(ino) && self.cache.has_pages(ino)
     }
 
-    /// Makes the kernel write back the data that programs have stored through mappings of a file. Written back later, it would
-    /// look like a newer change.
+    /// Makes the kernel write back the data that programs have stored through mappings of a file.
+    /// Written back later, it would look like a newer change.
     pub(crate) async fn write_back(&self, ino: INodeNo, thread: u32) {
         if !self.twins.has(ino.0) && !self.may_hide_stores(ino.0) {
             return;
@@ -299,14 +357,24 @@ impl Context {
         let attributes = self.fs.attributes(self.ino(ino)).await;
         if let Some(sent) = attributes.ok().as_ref().and_then(Self::data) {
             self.cache.outdate_pages(ino.0);
-            let _ = self.invalidator.renew(ino.0, sent, true, false, thread).await;
+            let _ = self
+                .invalidator
+                .renew(ino.0, sent, true, false, thread)
+                .await;
         }
     }
 
-    /// Hold this guard while a thread changes an extended attribute. An access control list also changes the mode, which the
-    /// reply does not carry: call `listed` after the change.
-    pub(crate) fn change_list(&self, name: &[u8], ino: INodeNo, thread: u32) -> Option<Changing<'_>> {
-        is_list(name).then(|| self.change(ino.0, thread, None)).flatten()
+    /// Hold this guard while a thread changes an extended attribute. An access control list also
+    /// changes the mode, which the reply does not carry: call `listed` after the change.
+    pub(crate) fn change_list(
+        &self,
+        name: &[u8],
+        ino: INodeNo,
+        thread: u32,
+    ) -> Option<Changing<'_>> {
+        is_list(name)
+            .then(|| self.change(ino.0, thread, None))
+            .flatten()
     }
 
     pub(crate) fn listed(&self, ino: INodeNo, changing: Option<Changing<'_>>) {
@@ -320,14 +388,20 @@ impl Context {
 
     /// A file's version and size; `None` if the inode is not a file.
     pub(crate) fn data(attributes: &Attributes) -> Option<Data> {
-        translate::is_file(attributes).then_some(Data { version: attributes.data_version, size: attributes.size })
+        translate::is_file(attributes).then_some(Data {
+            version: attributes.data_version,
+            size: attributes.size,
+        })
     }
 
-    /// Whether writes through an open file go through the page cache. Normally they bypass it, but on older kernels programs
-    /// could not map the file then. A program that appends or asks for direct I/O maps nothing, and needs the exact end or bytes.
+    /// Whether writes through an open file go through the page cache. Normally they bypass it, but
+    /// on older kernels programs could not map the file then. A program that appends or asks for
+    /// direct I/O maps nothing, and needs the exact end or bytes.
     pub(crate) fn writes_pages(&self, flags: OpenFlags) -> bool {
         let others = nix::libc::O_APPEND | nix::libc::O_DIRECT;
-        !self.maps_direct.load(Ordering::Relaxed) && flags.acc_mode() == OpenAccMode::O_RDWR && flags.0 & others == 0
+        !self.maps_direct.load(Ordering::Relaxed)
+            && flags.acc_mode() == OpenAccMode::O_RDWR
+            && flags.0 & others == 0
     }
 
     /// Prepares the reply about a file that a thread has opened.
@@ -338,17 +412,28 @@ impl Context {
         attributes: &Attributes,
         flags: OpenFlags,
     ) -> (FileHandle, FopenFlags) {
-        let (node, writes) = (self.identity.node(attributes.ino), flags.acc_mode() != OpenAccMode::O_RDONLY);
+        let (node, writes) = (
+            self.identity.node(attributes.ino),
+            flags.acc_mode() != OpenAccMode::O_RDONLY,
+        );
         let handle = self.handles.open(node, writes, flags.0);
         self.loss_guard.opened(attributes.ino, handle, actor);
         if handles::reads_and_writes(handle) && publish::looks_empty(attributes) {
             self.changed(attributes.ino.0);
         }
         // A mapping through a spoiled handle would show the pages that this one reads in.
-        let avoids_pages = || self.loss_guard.has_spoiled(node) && self.maps_direct.load(Ordering::Relaxed);
-        let direct = if writes { !self.writes_pages(flags) } else { avoids_pages() };
+        let avoids_pages =
+            || self.loss_guard.has_spoiled(node) && self.maps_direct.load(Ordering::Relaxed);
+        let direct = if writes {
+            !self.writes_pages(flags)
+        } else {
+            avoids_pages()
+        };
         let mut flags = FopenFlags::empty();
-        if self.cache.keeps_pages(node, thread, attributes.data_version) {
+        if self
+            .cache
+            .keeps_pages(node, thread, attributes.data_version)
+        {
             flags |= FopenFlags::FOPEN_KEEP_CACHE;
         }
         if direct {

@@ -1,8 +1,9 @@
 //! Runs the operation of each request.
 //!
-//! Each request becomes a future, which is polled once on the FUSE thread. If the operation has its tokens and blocks at hand, it
-//! completes there without a thread switch. Otherwise it moves to the runtime and replies from there. The kernel bounds the
-//! number of requests: one per waiting thread, and some of its own (`kernel::background`).
+//! Each request becomes a future, which is polled once on the FUSE thread. If the operation has its
+//! tokens and blocks at hand, it completes there without a thread switch. Otherwise it moves to the
+//! runtime and replies from there. The kernel bounds the number of requests: one per waiting
+//! thread, and some of its own (`kernel::background`).
 //!
 //! Invariant: a FUSE thread waits only for the next request, or during a hand-over (`readers`).
 
@@ -13,12 +14,13 @@ use std::panic::AssertUnwindSafe;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-/// The fate of an operation that waits while its caller is killed. One that stops does so between two steps: committed steps
-/// stay, and the rest never runs.
+/// The fate of an operation that waits while its caller is killed. One that stops does so between
+/// two steps: committed steps stay, and the rest never runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnKill {
     Stop,
-    /// The same for a request that may run in the background. The kernel interrupts no such request.
+    /// The same for a request that may run in the background. The kernel interrupts no such
+    /// request.
     StopUnasked,
     /// For a close, whose caller may be dying.
     Continue,
@@ -37,14 +39,20 @@ impl Fuse {
         let polled = {
             let _entered = runtime.enter();
             std::panic::catch_unwind(AssertUnwindSafe(|| {
-                operation.as_mut().poll(&mut std::task::Context::from_waker(Waker::noop()))
+                operation
+                    .as_mut()
+                    .poll(&mut std::task::Context::from_waker(Waker::noop()))
             }))
         };
         let is_answered = matches!(polled, Ok(Poll::Ready(())));
         match polled {
             Ok(Poll::Ready(())) => {}
             Ok(Poll::Pending) => {
-                let (id, thread, waits) = (request.request_id(), Thread(request.pid()), self.0.waits.clone());
+                let (id, thread, waits) = (
+                    request.request_id(),
+                    Thread(request.pid()),
+                    self.0.waits.clone(),
+                );
                 let (waiting, is_told) = (waits.add(id), self.0.is_recent());
                 let killed = async move {
                     match on_kill {
@@ -70,12 +78,16 @@ impl Fuse {
                 });
             }
             // Dropping the request has already sent EIO.
-            Err(_) => tracing::error!("a file operation failed with an internal error; its caller got EIO"),
+            Err(_) => tracing::error!(
+                "a file operation failed with an internal error; its caller got EIO"
+            ),
         }
         self.0.quiescer.readers.rest_if_asked();
         if is_answered {
             let device = self.0.invalidator.device();
-            self.0.linger.until(|| device.has_requests_within(Duration::ZERO));
+            self.0
+                .linger
+                .until(|| device.has_requests_within(Duration::ZERO));
         }
     }
 }
@@ -83,33 +95,63 @@ impl Fuse {
 /// Gives each request the shared state, the moment at which it began, and its thread. Measures it.
 macro_rules! operation {
     ($self:ident, $request:ident, $meter:ident, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
-        operation!($self, $request, $meter, OnKill::Stop, |$cx, $start, $thread| $body)
+        operation!(
+            $self,
+            $request,
+            $meter,
+            OnKill::Stop,
+            |$cx, $start, $thread| $body
+        )
     };
-    // A change passes the loss guard first. `$ino` is the file, or the directory that gets or loses the name.
+    // A change passes the loss guard first. `$ino` is the file, or the directory that gets or loses
+    // the name.
     ($self:ident, $request:ident, $meter:ident, changes($ino:ident, $reply:ident), |$cx:ident, $start:ident, $thread:ident| $body:block) => {
         operation!($self, $request, $meter, |$cx, $start, $thread| {
-            if let Err(error) = $cx.admit(Source::Thread(Thread($thread)), $cx.ino($ino)).await {
+            if let Err(error) = $cx
+                .admit(Source::Thread(Thread($thread)), $cx.ino($ino))
+                .await
+            {
                 return $reply.error(errno(&error));
             }
             $body
         })
     };
     ($self:ident, $request:ident, $meter:ident, $on_kill:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {
-        operation!($self, $request, $meter, $on_kill, None, |$cx, $start, $thread| $body)
+        operation!(
+            $self,
+            $request,
+            $meter,
+            $on_kill,
+            None,
+            |$cx, $start, $thread| $body
+        )
     };
     // `$copy` lets the next daemon take the request over.
     ($self:ident, $request:ident, $meter:ident, $on_kill:expr, $copy:expr, |$cx:ident, $start:ident, $thread:ident| $body:block) => {{
-        let _on_thread = $self.0.fs.disk().calls().map(|(calls, _)| calls.on_thread());
+        let _on_thread = $self
+            .0
+            .fs
+            .disk()
+            .calls()
+            .map(|(calls, _)| calls.on_thread());
         let ($cx, $thread) = ($self.0.for_request(), $request.pid());
         let $start = $cx.cache.begin();
         let running = meters::$meter.begin();
         let operation = async move {
             let _running = running;
-            let _pass = $cx.quiescer.enter($copy, || $cx.invalidator.recognise($thread)).await;
+            let _pass = $cx
+                .quiescer
+                .enter($copy, || $cx.invalidator.recognise($thread))
+                .await;
             let _ = &$start;
             $body
         };
-        $self.drive(meters::$meter.name(), $request, $on_kill, Box::pin(operation));
+        $self.drive(
+            meters::$meter.name(),
+            $request,
+            $on_kill,
+            Box::pin(operation),
+        );
     }};
 }
 pub(super) use operation;

@@ -1,7 +1,8 @@
 //! Answers a request for a name whose caller is killed while it waits.
 //!
-//! The library answers a dropped request with `EIO`. If a look-up was to confirm a cached name, each error but `EINTR` and `ENOMEM`
-//! makes the kernel drop that name (`fuse_dentry_revalidate`). That detaches all mounts below it.
+//! The library answers a dropped request with `EIO`. If a look-up was to confirm a cached name,
+//! each error but `EINTR` and `ENOMEM` makes the kernel drop that name (`fuse_dentry_revalidate`).
+//! That detaches all mounts below it.
 
 use crate::caller::Thread;
 use fuser::{Errno, ReplyEntry};
@@ -14,12 +15,17 @@ pub(crate) struct EntryReply {
 
 impl EntryReply {
     pub(crate) fn new(reply: ReplyEntry, thread: u32) -> EntryReply {
-        EntryReply { reply: Some(reply), thread: Thread(thread) }
+        EntryReply {
+            reply: Some(reply),
+            thread: Thread(thread),
+        }
     }
 
     /// Call this only after the last wait.
     pub(crate) fn take(mut self) -> ReplyEntry {
-        self.reply.take().expect("only this call and the drop take the reply")
+        self.reply
+            .take()
+            .expect("only this call and the drop take the reply")
     }
 
     pub(crate) fn error(self, error: Errno) {

@@ -1,13 +1,15 @@
-//! The FUSE interface of a file system: takes requests and sends replies. Thin: `ops` decides what an operation does.
+//! The FUSE interface of a file system: takes requests and sends replies. Thin: `ops` decides what
+//! an operation does.
 //!
 //! Invariants:
-//! - Handles opened for writing bypass the page cache, except for some on older kernels (`Context::writes_pages`). The kernel never
-//!   owns a size, a time or unwritten data, except for pages written through a shared mapping.
-//! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this can be
-//!   invalidated.
+//! - Handles opened for writing bypass the page cache, except for some on older kernels
+//!   (`Context::writes_pages`). The kernel never owns a size, a time or unwritten data, except for
+//!   pages written through a shared mapping.
+//! - Before the daemon sends a reply, `KernelCache` records everything that the reply lets the
+//!   kernel cache, so that this can be invalidated.
 //!
-//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has cached (`kernel`), and what differs
-//! in snapshots (`past`).
+//! Excludes: where an operation runs (`drive`), error numbers (`translate`), what the kernel has
+//! cached (`kernel`), and what differs in snapshots (`past`).
 
 use super::change::{AttributeChange, Change, SetIds};
 use super::context::{Context, is_list};
@@ -33,9 +35,10 @@ use fs::ops::xattr::SetMode;
 use fs::ops::{Detail, Flags};
 use fs::{Attributes, Caller, DirEntry, FsError, NewNode, SetAttributes, meters};
 use fuser::{
-    Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
-    ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
+    Errno, FileHandle, FopenFlags, INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite,
+    ReplyXattr, Request, RequestId, StatxAttr, StatxMask, TimeOrNow, WriteFlags,
 };
 use sld::locks::{LockRange, LockSpace};
 use std::ffi::OsStr;
@@ -49,19 +52,25 @@ use std::time::SystemTime;
 /// Maximum number of bytes that one `copy_file_range` copies before it replies.
 const COPY_MAX: u64 = 16 * 1024 * 1024;
 
-/// The handle of directories that the file system does not know to be open: `probe` has opened them, or they had been removed
-/// before.
+/// The handle of directories that the file system does not know to be open: `probe` has opened
+/// them, or they had been removed before.
 const ASIDE: FileHandle = FileHandle(1);
 /// The bit in the handles of directories whose reads do not count as accesses (O_NOATIME).
 const UNNOTICED: u64 = 2;
-/// The higher bits count the mount's crashes. The mount state omits directories, so a crash closes them for the file system.
+/// The higher bits count the mount's crashes. The mount state omits directories, so a crash closes
+/// them for the file system.
 const CRASHES: u32 = 2;
 
 /// A mount, with the greeting of a session that another daemon has begun.
 pub(crate) struct Fuse(pub(crate) Arc<Context>, pub(crate) Option<Greeting>);
 
 fn maker(owner: Owner, pid: u32, umask: u32) -> Caller {
-    Caller { uid: owner.uid, gid: owner.gid, pid, umask }
+    Caller {
+        uid: owner.uid,
+        gid: owner.gid,
+        pid,
+        umask,
+    }
 }
 
 fn empty(result: Result<(), FsError>, reply: ReplyEmpty) {
@@ -89,40 +98,73 @@ fn sized(result: Result<Vec<u8>, FsError>, size: u32, reply: ReplyXattr) {
 }
 
 impl Fuse {
-    /// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode instead.
+    /// The kernel sends no ids if it allows id-mapped mounts. It names the owner of each new inode
+    /// instead.
     pub(super) fn rights(&self, request: &Request) -> Rights {
-        Rights::new(Thread(request.pid()), request.uid().zip(request.gid()), self.0.invalidator.device_number())
+        Rights::new(
+            Thread(request.pid()),
+            request.uid().zip(request.gid()),
+            self.0.invalidator.device_number(),
+        )
     }
 
-    fn lock(&self, request: &Request, file: (INodeNo, FileHandle), owner: LockOwner, call: LockCall, reply: ReplyEmpty) {
+    fn lock(
+        &self,
+        request: &Request,
+        file: (INodeNo, FileHandle),
+        owner: LockOwner,
+        call: LockCall,
+        reply: ReplyEmpty,
+    ) {
         let caller = self.rights(request);
-        let copy = Unanswered::lock(request, file, (owner, call.pid), (call.space, call.range, call.typ));
-        // Runs to completion even if the caller is being killed. Only the master knows then which locks are held, and an open
-        // file's locks may belong to other processes as well. Any signal ends the wait itself.
-        operation!(self, request, LOCK, OnKill::Continue, call.waits.then_some(&copy), |cx, start, thread| {
-            match cx.set_lock(&caller, &copy, file, owner, call).await {
-                Ok(()) => reply.ok(),
-                Err(error) => reply.error(error),
+        let copy = Unanswered::lock(
+            request,
+            file,
+            (owner, call.pid),
+            (call.space, call.range, call.typ),
+        );
+        // Runs to completion even if the caller is being killed. Only the master knows then which
+        // locks are held, and an open file's locks may belong to other processes as well. Any
+        // signal ends the wait itself.
+        operation!(
+            self,
+            request,
+            LOCK,
+            OnKill::Continue,
+            call.waits.then_some(&copy),
+            |cx, start, thread| {
+                match cx.set_lock(&caller, &copy, file, owner, call).await {
+                    Ok(()) => reply.ok(),
+                    Err(error) => reply.error(error),
+                }
             }
-        });
+        );
     }
 }
 
 impl fuser::Filesystem for Fuse {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        let greeting = *self.0.greeting.get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
+        let greeting = *self
+            .0
+            .greeting
+            .get_or_init(|| self.1.unwrap_or_else(|| Greeting::of(config)));
         self.0.mount_state.note(Fact::Greeted(greeting));
-        // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0 once more.
+        // Not `FUSE_ATOMIC_O_TRUNC`: some time after the reply the kernel would set the size to 0
+        // once more.
         let required = InitFlags::FUSE_AUTO_INVAL_DATA
             | InitFlags::FUSE_MAX_PAGES
-            // A directory's default access list replaces the umask, so the kernel must leave the umask to us.
+            // A directory's default access list replaces the umask, so the kernel must leave the
+            // umask to us.
             | InitFlags::FUSE_DONT_MASK
             | InitFlags::FUSE_POSIX_ACL;
         config.add_capabilities(required).map_err(|missing| {
-            let text = format!("this kernel's FUSE lacks {missing:?}; Linux 6.1 or newer is needed");
+            let text =
+                format!("this kernel's FUSE lacks {missing:?}; Linux 6.1 or newer is needed");
             io::Error::new(io::ErrorKind::Unsupported, text)
         })?;
-        let maps_direct = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
+        let maps_direct = config
+            .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+            .is_ok();
         self.0.maps_direct.store(maps_direct, Ordering::Relaxed);
         for wished in [
             InitFlags::FUSE_ASYNC_DIO,
@@ -130,7 +172,8 @@ impl fuser::Filesystem for Fuse {
             InitFlags::FUSE_DO_READDIRPLUS,
             InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_CACHE_SYMLINKS,
-            // File handles (of NFS servers, `open_by_handle_at`) can lead to inodes that the kernel does not have.
+            // File handles (of NFS servers, `open_by_handle_at`) can lead to inodes that the kernel
+            // does not have.
             InitFlags::FUSE_EXPORT_SUPPORT,
         ] {
             if config.add_capabilities(wished).is_err() {
@@ -146,9 +189,12 @@ impl fuser::Filesystem for Fuse {
         }
         if self.0.locks.is_some() {
             let locks = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS;
-            config
-                .add_capabilities(locks)
-                .map_err(|_| io::Error::new(io::ErrorKind::Unsupported, "this kernel's FUSE does not pass on file locks"))?;
+            config.add_capabilities(locks).map_err(|_| {
+                io::Error::new(
+                    io::ErrorKind::Unsupported,
+                    "this kernel's FUSE does not pass on file locks",
+                )
+            })?;
         }
         let _ = config.set_max_write(TRANSFER_MAX);
         if let Err(most) = config.set_max_readahead(TRANSFER_MAX) {
@@ -161,38 +207,71 @@ impl fuser::Filesystem for Fuse {
 
     fn interrupt(&self, _request: &Request, id: RequestId) -> Result<(), Errno> {
         // The library repeats the call for a request that is still on its FUSE thread.
-        if self.0.waits.interrupt(id) { Ok(()) } else { Err(Errno::EAGAIN) }
+        if self.0.waits.interrupt(id) {
+            Ok(())
+        } else {
+            Err(Errno::EAGAIN)
+        }
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if let Some(hidden) = self.0.identity.hidden(parent) {
             return hidden.lookup(&self.0.identity, name.as_bytes(), reply);
         }
-        let (name, reply) = (name.as_bytes().to_vec(), EntryReply::new(reply, request.pid()));
+        let (name, reply) = (
+            name.as_bytes().to_vec(),
+            EntryReply::new(reply, request.pid()),
+        );
         operation!(self, request, LOOKUP, |cx, start, thread| {
             let _asking = cx.cache.ask();
-            let (dir, nameless) = (cx.ino(parent), Occasion::entry(start, thread, ReplyKind::Ordinary, None));
+            let (dir, nameless) = (
+                cx.ino(parent),
+                Occasion::entry(start, thread, ReplyKind::Ordinary, None),
+            );
             if name == b"." || name == b".." {
-                // `.` and `..` arrive only for file handles: the caller wants the inode itself, or its parent. The kernel caches
-                // no name for these.
-                return Box::pin(async { cx.entry(nameless, cx.fs.lookup(dir, &name).await, reply).await }).await;
+                // `.` and `..` arrive only for file handles: the caller wants the inode itself, or
+                // its parent. The kernel caches no name for these.
+                return Box::pin(async {
+                    cx.entry(nameless, cx.fs.lookup(dir, &name).await, reply)
+                        .await
+                })
+                .await;
             }
             let _looking = cx.cache.look_in(parent.0);
             let result = cx.find(thread, dir, &name).await;
             match cx.beside_renames(thread, parent, &name, result).await {
                 Ok(found) => {
                     cx.make_way(&found, parent, &name).await;
-                    cx.entry(Occasion { place: Some((parent, &name)), ..nameless }, Ok(found), reply).await;
+                    cx.entry(
+                        Occasion {
+                            place: Some((parent, &name)),
+                            ..nameless
+                        },
+                        Ok(found),
+                        reply,
+                    )
+                    .await;
                 }
                 Err(FsError::NotFound) if cx.is_place_of_snapshot_dir(parent, &name) => {
                     Box::pin(cx.find_snapshot_dir(start, reply)).await
                 }
                 Err(FsError::NotFound) => cx.missing(start, parent, &name, reply),
-                // A damaged inode can be removed or replaced only if the look-up succeeds. The kernel caches nothing of this
-                // reply, so that reading attributes and opening fail.
+                // A damaged inode can be removed or replaced only if the look-up succeeds. The
+                // kernel caches nothing of this reply, so that reading attributes and opening fail.
                 Err(error) if error.is_damage() => {
-                    let stand_in = cx.fs.lookup_damaged(dir, &name).await.ok().flatten().ok_or(error);
-                    Box::pin(cx.entry(Occasion::entry(start, 0, ReplyKind::Forced, None), stand_in, reply)).await;
+                    let stand_in = cx
+                        .fs
+                        .lookup_damaged(dir, &name)
+                        .await
+                        .ok()
+                        .flatten()
+                        .ok_or(error);
+                    Box::pin(cx.entry(
+                        Occasion::entry(start, 0, ReplyKind::Forced, None),
+                        stand_in,
+                        reply,
+                    ))
+                    .await;
                 }
                 Err(error) => reply.error(errno(&error)),
             }
@@ -206,7 +285,13 @@ impl fuser::Filesystem for Fuse {
         }
     }
 
-    fn getattr(&self, request: &Request, ino: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: Option<FileHandle>,
+        reply: ReplyAttr,
+    ) {
         if let Some(hidden) = self.0.identity.hidden(ino) {
             return hidden.getattr(&self.0.identity, reply);
         }
@@ -214,12 +299,19 @@ impl fuser::Filesystem for Fuse {
             return reply.attr(&std::time::Duration::ZERO, &self.0.identity.impossible(ino));
         }
         let copy = Unanswered::getattr(request, ino, handle);
-        operation!(self, request, STAT, OnKill::Stop, Some(&copy), |cx, start, thread| {
-            match cx.current_attributes(start, thread, ino, handle).await {
-                Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
-                Err(error) => reply.error(error),
+        operation!(
+            self,
+            request,
+            STAT,
+            OnKill::Stop,
+            Some(&copy),
+            |cx, start, thread| {
+                match cx.current_attributes(start, thread, ino, handle).await {
+                    Ok((ttl, attributes)) => reply.attr(&ttl, &attributes),
+                    Err(error) => reply.error(error),
+                }
             }
-        });
+        );
     }
 
     fn statx(
@@ -232,12 +324,25 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyStatx,
     ) {
         let copy = Unanswered::statx(request, ino, handle);
-        operation!(self, request, STAT, OnKill::Stop, Some(&copy), |cx, start, thread| {
-            match cx.current_attributes(start, thread, ino, handle).await {
-                Ok((ttl, attributes)) => reply.statx(&ttl, &StatxAttr { btime: Some(attributes.crtime), ..attributes.into() }),
-                Err(error) => reply.error(error),
+        operation!(
+            self,
+            request,
+            STAT,
+            OnKill::Stop,
+            Some(&copy),
+            |cx, start, thread| {
+                match cx.current_attributes(start, thread, ino, handle).await {
+                    Ok((ttl, attributes)) => reply.statx(
+                        &ttl,
+                        &StatxAttr {
+                            btime: Some(attributes.crtime),
+                            ..attributes.into()
+                        },
+                    ),
+                    Err(error) => reply.error(error),
+                }
             }
-        });
+        );
     }
 
     fn setattr(
@@ -259,8 +364,9 @@ impl fuser::Filesystem for Fuse {
         kill: bool,
         reply: ReplyAttr,
     ) {
-        // When an executable changes owner or is truncated, the kernel sends an older daemon's mount a mode without its set-id
-        // bits. The mode may have changed since, so only those bits are cleared.
+        // When an executable changes owner or is truncated, the kernel sends an older daemon's
+        // mount a mode without its set-id bits. The mode may have changed since, so only those bits
+        // are cleared.
         let along = mode.is_some() && (size.is_some() || uid.is_some() || gid.is_some());
         let exact = |time: Option<TimeOrNow>| matches!(time, Some(TimeOrNow::SpecificTime(_)));
         let exact_times = exact(atime) || exact(mtime);
@@ -276,9 +382,21 @@ impl fuser::Filesystem for Fuse {
         };
         let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
         operation!(self, request, SETATTR, |cx, start, thread| {
-            let asked = AttributeChange { caller: &caller, ino, handle, change, exact_times, checked };
+            let asked = AttributeChange {
+                caller: &caller,
+                ino,
+                handle,
+                change,
+                exact_times,
+                checked,
+            };
             match cx.set_attributes(asked).await {
-                Some(result) => cx.attributes_set(start, thread, result.map_err(|error| cx.vanished.note(thread, error)), reply),
+                Some(result) => cx.attributes_set(
+                    start,
+                    thread,
+                    result.map_err(|error| cx.vanished.note(thread, error)),
+                    reply,
+                ),
                 None => reply.error(Errno::EIO),
             }
         });
@@ -286,8 +404,16 @@ impl fuser::Filesystem for Fuse {
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
         operation!(self, request, READLINK, |cx, start, thread| {
-            let target = cx.reading(ino, None, async |fs, ino| fs.read_link(ino).await).await;
-            match target.map_err(|error| if cx.is_past(ino) { error } else { cx.vanished.error(thread, error) }) {
+            let target = cx
+                .reading(ino, None, async |fs, ino| fs.read_link(ino).await)
+                .await;
+            match target.map_err(|error| {
+                if cx.is_past(ino) {
+                    error
+                } else {
+                    cx.vanished.error(thread, error)
+                }
+            }) {
                 Ok(target) => reply.data(&target),
                 Err(error) => reply.error(errno(&error)),
             }
@@ -305,49 +431,132 @@ impl fuser::Filesystem for Fuse {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let Some(node) = translate::new_node(mode, rdev) else { return reply.error(Errno::EINVAL) };
+        let Some(node) = translate::new_node(mode, rdev) else {
+            return reply.error(Errno::EINVAL);
+        };
         let name = name.as_bytes().to_vec();
-        operation!(self, request, MKNOD, changes(parent, reply), |cx, start, thread| {
-            cx.make(start, maker(owner, thread, umask), (parent, &name), node, mode & 0o7777, reply).await;
-        });
+        operation!(
+            self,
+            request,
+            MKNOD,
+            changes(parent, reply),
+            |cx, start, thread| {
+                cx.make(
+                    start,
+                    maker(owner, thread, umask),
+                    (parent, &name),
+                    node,
+                    mode & 0o7777,
+                    reply,
+                )
+                .await;
+            }
+        );
     }
 
-    fn mkdir(&self, request: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, owner: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, MKDIR, changes(parent, reply), |cx, start, thread| {
-            cx.make(start, maker(owner, thread, umask), (parent, &name), NewNode::Directory, mode & 0o7777, reply).await;
-        });
+        operation!(
+            self,
+            request,
+            MKDIR,
+            changes(parent, reply),
+            |cx, start, thread| {
+                cx.make(
+                    start,
+                    maker(owner, thread, umask),
+                    (parent, &name),
+                    NewNode::Directory,
+                    mode & 0o7777,
+                    reply,
+                )
+                .await;
+            }
+        );
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let name = name.as_bytes().to_vec();
         let target = target.as_os_str().as_bytes().to_vec();
-        operation!(self, request, SYMLINK, changes(parent, reply), |cx, start, thread| {
-            cx.make(start, maker(owner, thread, 0), (parent, &name), NewNode::Symlink(&target), 0o777, reply).await;
-        });
+        operation!(
+            self,
+            request,
+            SYMLINK,
+            changes(parent, reply),
+            |cx, start, thread| {
+                cx.make(
+                    start,
+                    maker(owner, thread, 0),
+                    (parent, &name),
+                    NewNode::Symlink(&target),
+                    0o777,
+                    reply,
+                )
+                .await;
+            }
+        );
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, UNLINK, changes(parent, reply), |cx, start, thread| {
-            let _changing = cx.change_name(parent, &name);
-            let result = cx.by_name(thread, cx.fs.unlink(&Caller::default(), cx.ino(parent), &name)).await;
-            cx.removed_name(thread, parent, &name, &result);
-            empty(result, reply);
-        });
+        operation!(
+            self,
+            request,
+            UNLINK,
+            changes(parent, reply),
+            |cx, start, thread| {
+                let _changing = cx.change_name(parent, &name);
+                let result = cx
+                    .by_name(
+                        thread,
+                        cx.fs.unlink(&Caller::default(), cx.ino(parent), &name),
+                    )
+                    .await;
+                cx.removed_name(thread, parent, &name, &result);
+                empty(result, reply);
+            }
+        );
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, RMDIR, changes(parent, reply), |cx, start, thread| {
-            if let Err(error) = cx.spare_snapshot_dir(parent, &name).await {
-                return reply.error(errno(&error));
+        operation!(
+            self,
+            request,
+            RMDIR,
+            changes(parent, reply),
+            |cx, start, thread| {
+                if let Err(error) = cx.spare_snapshot_dir(parent, &name).await {
+                    return reply.error(errno(&error));
+                }
+                let _changing = cx.change_name(parent, &name);
+                let result = cx
+                    .by_name(
+                        thread,
+                        cx.fs.rmdir(&Caller::default(), cx.ino(parent), &name),
+                    )
+                    .await;
+                cx.removed_name(thread, parent, &name, &result);
+                empty(result, reply);
             }
-            let _changing = cx.change_name(parent, &name);
-            let result = cx.by_name(thread, cx.fs.rmdir(&Caller::default(), cx.ino(parent), &name)).await;
-            cx.removed_name(thread, parent, &name, &result);
-            empty(result, reply);
-        });
+        );
     }
 
     fn rename(
@@ -362,38 +571,75 @@ impl fuser::Filesystem for Fuse {
         reply: ReplyEmpty,
     ) {
         self.0.renames.end(request.pid());
-        let Some(flags) = translate::rename_flags(flags) else { return reply.error(Errno::EINVAL) };
+        let Some(flags) = translate::rename_flags(flags) else {
+            return reply.error(Errno::EINVAL);
+        };
         let (name, new_name) = (name.as_bytes().to_vec(), new_name.as_bytes().to_vec());
         operation!(self, request, RENAME, |cx, start, thread| {
             // Only a whiteout needs an owner.
             let caller = maker(owner.unwrap_or(Owner { uid: 0, gid: 0 }), thread, 0);
-            empty(cx.rename(start, caller, [(parent, &name), (new_parent, &new_name)], flags).await, reply);
+            empty(
+                cx.rename(
+                    start,
+                    caller,
+                    [(parent, &name), (new_parent, &new_name)],
+                    flags,
+                )
+                .await,
+                reply,
+            );
         });
     }
 
-    fn link(&self, request: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn link(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        parent: INodeNo,
+        name: &OsStr,
+        reply: ReplyEntry,
+    ) {
         let name = name.as_bytes().to_vec();
-        operation!(self, request, LINK, changes(parent, reply), |cx, start, thread| {
-            let _changing = cx.change_name(parent, &name);
-            let result = cx.by_name(thread, cx.fs.link(cx.ino(ino), cx.ino(parent), &name)).await;
-            cx.entry(
-                Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))),
-                result,
-                EntryReply::new(reply, thread),
-            )
-            .await;
-        });
+        operation!(
+            self,
+            request,
+            LINK,
+            changes(parent, reply),
+            |cx, start, thread| {
+                let _changing = cx.change_name(parent, &name);
+                let result = cx
+                    .by_name(thread, cx.fs.link(cx.ino(ino), cx.ino(parent), &name))
+                    .await;
+                cx.entry(
+                    Occasion::entry(start, thread, ReplyKind::Forced, Some((parent, &name))),
+                    result,
+                    EntryReply::new(reply, thread),
+                )
+                .await;
+            }
+        );
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
+    fn open(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        flags: OpenFlags,
+        _kill: bool,
+        reply: ReplyOpen,
+    ) {
         let caller = self.rights(request);
         operation!(self, request, OPEN, |cx, start, thread| {
-            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
+            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else {
+                return;
+            };
             if let Err(error) = cx.refuse_mappable(&caller, cx.ino(ino), flags).await {
                 return reply.error(errno(&error));
             }
             let actor = cx.loss_guard.actor(Thread(thread)).await;
-            let result = cx.open_found(thread, &actor, cx.ino(ino), translate::open_flags(flags)).await;
+            let result = cx
+                .open_found(thread, &actor, cx.ino(ino), translate::open_flags(flags))
+                .await;
             match result.map(|attributes| cx.opened(thread, &actor, &attributes, flags)) {
                 Ok((handle, flags)) => reply.opened(handle, flags),
                 Err(error) => reply.error(errno(&error)),
@@ -413,24 +659,52 @@ impl fuser::Filesystem for Fuse {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (name, flags, caller) = (name.as_bytes().to_vec(), OpenFlags(flags), self.rights(request));
-        operation!(self, request, CREATE, changes(parent, reply), |cx, start, thread| {
-            let _changing = cx.change_name(parent, &name);
-            let actor = cx.loss_guard.actor(Thread(thread)).await;
-            let result = async {
-                let (made, how) = cx.make_file(&maker(owner, thread, umask), cx.ino(parent), &name, mode & 0o7777, flags).await?;
-                // Another node may have made the file.
-                cx.refuse_mappable(&caller, made.ino, flags).await?;
-                let made = cx.introduce(thread, Ok(made)).await?;
-                Ok((cx.open_found(thread, &actor, made.ino, translate::open_flags(flags)).await?, how))
-            };
-            match result.await {
-                Ok((made, how)) => {
-                    cx.created(Occasion::entry(start, thread, how, Some((parent, &name))), &actor, &made, flags, reply);
+        let (name, flags, caller) = (
+            name.as_bytes().to_vec(),
+            OpenFlags(flags),
+            self.rights(request),
+        );
+        operation!(
+            self,
+            request,
+            CREATE,
+            changes(parent, reply),
+            |cx, start, thread| {
+                let _changing = cx.change_name(parent, &name);
+                let actor = cx.loss_guard.actor(Thread(thread)).await;
+                let result = async {
+                    let (made, how) = cx
+                        .make_file(
+                            &maker(owner, thread, umask),
+                            cx.ino(parent),
+                            &name,
+                            mode & 0o7777,
+                            flags,
+                        )
+                        .await?;
+                    // Another node may have made the file.
+                    cx.refuse_mappable(&caller, made.ino, flags).await?;
+                    let made = cx.introduce(thread, Ok(made)).await?;
+                    Ok((
+                        cx.open_found(thread, &actor, made.ino, translate::open_flags(flags))
+                            .await?,
+                        how,
+                    ))
+                };
+                match result.await {
+                    Ok((made, how)) => {
+                        cx.created(
+                            Occasion::entry(start, thread, how, Some((parent, &name))),
+                            &actor,
+                            &made,
+                            flags,
+                            reply,
+                        );
+                    }
+                    Err(error) => reply.error(errno(&error)),
                 }
-                Err(error) => reply.error(errno(&error)),
             }
-        });
+        );
     }
 
     fn tmpfile(
@@ -444,14 +718,29 @@ impl fuser::Filesystem for Fuse {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        operation!(self, request, TMPFILE, changes(parent, reply), |cx, start, thread| {
-            let (actor, flags) = (cx.loss_guard.actor(Thread(thread)).await, OpenFlags(flags));
-            let made = cx.fs.make_nameless(&maker(owner, thread, umask), cx.ino(parent), mode & 0o7777).await;
-            match cx.introduce(thread, made).await {
-                Ok(made) => cx.created(Occasion::entry(start, thread, ReplyKind::Forced, None), &actor, &made, flags, reply),
-                Err(error) => reply.error(errno(&error)),
+        operation!(
+            self,
+            request,
+            TMPFILE,
+            changes(parent, reply),
+            |cx, start, thread| {
+                let (actor, flags) = (cx.loss_guard.actor(Thread(thread)).await, OpenFlags(flags));
+                let made = cx
+                    .fs
+                    .make_nameless(&maker(owner, thread, umask), cx.ino(parent), mode & 0o7777)
+                    .await;
+                match cx.introduce(thread, made).await {
+                    Ok(made) => cx.created(
+                        Occasion::entry(start, thread, ReplyKind::Forced, None),
+                        &actor,
+                        &made,
+                        flags,
+                        reply,
+                    ),
+                    Err(error) => reply.error(errno(&error)),
+                }
             }
-        });
+        );
     }
 
     fn read(
@@ -465,34 +754,48 @@ impl fuser::Filesystem for Fuse {
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        // A read that bypasses the page cache has an owner (fs/fuse/file.c, `fuse_send_read`). A direct handle also fills pages
-        // if the file is mapped.
+        // A read that bypasses the page cache has an owner (fs/fuse/file.c, `fuse_send_read`). A
+        // direct handle also fills pages if the file is mapped.
         let fills_pages = owner.is_none();
-        operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
-            let (node, size, began) = (cx.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
-            if fills_pages && handles::reads_and_writes(handle) && cx.loss_guard.mapped(ino.0, handle.0, Thread(thread)) {
-                cx.stamp(ino).await;
-            }
-            let read = match handles::is_unnoticed(handle) {
-                true => cx.fs.read_unnoticed(node, offset, size),
-                false => cx.fs.read(node, offset, size),
-            };
-            match cx.background.read(if fills_pages { size } else { 0 }, read).await {
-                Ok(_) if cx.loss_guard.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
-                Ok(data) => {
-                    if fills_pages {
-                        cx.cache.record_pages(ino.0, thread, data.version());
-                        if cx.handles.may_be_mapped(ino.0) {
-                            cx.twins.got(began, ino.0, offset, size.into(), data.clone());
-                        }
-                    }
-                    let data = data.contiguous();
-                    meters::READ.moved(data.len());
-                    reply.data(&data);
+        operation!(
+            self,
+            request,
+            READ,
+            OnKill::StopUnasked,
+            |cx, start, thread| {
+                let (node, size, began) = (cx.ino(ino), size.min(TRANSFER_MAX), cx.twins.begin());
+                if fills_pages
+                    && handles::reads_and_writes(handle)
+                    && cx.loss_guard.mapped(ino.0, handle.0, Thread(thread))
+                {
+                    cx.stamp(ino).await;
                 }
-                Err(error) => reply.error(errno(&error)),
+                let read = match handles::is_unnoticed(handle) {
+                    true => cx.fs.read_unnoticed(node, offset, size),
+                    false => cx.fs.read(node, offset, size),
+                };
+                match cx
+                    .background
+                    .read(if fills_pages { size } else { 0 }, read)
+                    .await
+                {
+                    Ok(_) if cx.loss_guard.is_spoiled(ino.0, handle) => reply.error(Errno::EIO),
+                    Ok(data) => {
+                        if fills_pages {
+                            cx.cache.record_pages(ino.0, thread, data.version());
+                            if cx.handles.may_be_mapped(ino.0) {
+                                cx.twins
+                                    .got(began, ino.0, offset, size.into(), data.clone());
+                            }
+                        }
+                        let data = data.contiguous();
+                        meters::READ.moved(data.len());
+                        reply.data(&data);
+                    }
+                    Err(error) => reply.error(errno(&error)),
+                }
             }
-        });
+        );
     }
 
     fn write(
@@ -509,7 +812,8 @@ impl fuser::Filesystem for Fuse {
     ) {
         let stored = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let at = if stored {
-            // Pages of a shared mapping. They never extend a file, so they cannot undo another node's truncation.
+            // Pages of a shared mapping. They never extend a file, so they cannot undo another
+            // node's truncation.
             At::Within(offset)
         } else if flags.0 & nix::libc::O_APPEND != 0 {
             // The kernel's idea of the end is outdated if another node has appended.
@@ -518,17 +822,30 @@ impl fuser::Filesystem for Fuse {
             At::Offset(offset)
         };
         let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let synchronous = matches!(at, At::Offset(_) | At::End) && flags.0 & nix::libc::O_DSYNC != 0;
+        let synchronous =
+            matches!(at, At::Offset(_) | At::End) && flags.0 & nix::libc::O_DSYNC != 0;
         let data_only = flags.0 & nix::libc::O_SYNC != nix::libc::O_SYNC;
         let length = data.len() as u64;
         let payload = Payload::new(offset, data);
         meters::WRITE.moved(data.len());
-        // No program gets the error of a mapped page. So `modify` decides when to give one up, and records that.
-        let (on_kill, caller) = (if stored { OnKill::Continue } else { OnKill::StopUnasked }, self.rights(request));
+        // No program gets the error of a mapped page. So `modify` decides when to give one up, and
+        // records that.
+        let (on_kill, caller) = (
+            if stored {
+                OnKill::Continue
+            } else {
+                OnKill::StopUnasked
+            },
+            self.rights(request),
+        );
         operation!(self, request, WRITE, on_kill, |cx, start, thread| {
             let node = cx.ino(ino);
             let pages = stored.then(|| (cx.twins.begin(), payload.clone()));
-            let payload = if stored { payload.with_twins(cx.twins.of(ino.0, offset, length)) } else { payload };
+            let payload = if stored {
+                payload.with_twins(cx.twins.of(ino.0, offset, length))
+            } else {
+                payload
+            };
             let append = matches!(at, At::End).then(|| offset.saturating_add(length));
             let writing = cx.handles.write(handle);
             let change = Change {
@@ -543,21 +860,27 @@ impl fuser::Filesystem for Fuse {
             let result = cx.modify(change, async |terms| {
                 let result = cx.fs.write_with(node, at, payload, terms).await;
                 if !stored && cx.writes_pages(flags) {
-                    // The kernel has put the data into its pages, perhaps beside data that other nodes have changed. So these
-                    // pages count as old.
+                    // The kernel has put the data into its pages, perhaps beside data that other
+                    // nodes have changed. So these pages count as old.
                     cx.cache.record_pages(ino.0, thread, 0);
                 }
                 let (_, written) = result?;
                 if let Some((began, pages)) = pages.filter(|_| cx.handles.may_be_mapped(ino.0)) {
                     cx.twins.written(began, ino.0, offset, written, &pages);
                 }
-                let end = if let At::Within(_) = at { 0 } else { offset.saturating_add(written) };
+                let end = if let At::Within(_) = at {
+                    0
+                } else {
+                    offset.saturating_add(written)
+                };
                 Ok((written, Reach { end, zeros: false }))
             });
             let result = match result.await {
-                // A short count would lose the rest. The kernel never retries a mapped page, and after an asynchronous write the
-                // kernel returns EIO and truncates the file.
-                Ok(written) if written < length && (stored || !Thread(thread).writes().await) => Err(FsError::NoSpace),
+                // A short count would lose the rest. The kernel never retries a mapped page, and
+                // after an asynchronous write the kernel returns EIO and truncates the file.
+                Ok(written) if written < length && (stored || !Thread(thread).writes().await) => {
+                    Err(FsError::NoSpace)
+                }
                 result => result,
             };
             // Record this before the reply, because the kernel acts on the reply.
@@ -569,18 +892,31 @@ impl fuser::Filesystem for Fuse {
         });
     }
 
-    fn flush(&self, request: &Request, ino: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
-        operation!(self, request, CLOSE, OnKill::Continue, |cx, start, thread| {
-            cx.cache.processed(ino.0, thread);
-            cx.handles.flushed(handle, owner);
-            if super::handles::is_direct(handle) {
-                cx.fs.disk().hasten();
+    fn flush(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        reply: ReplyEmpty,
+    ) {
+        operation!(
+            self,
+            request,
+            CLOSE,
+            OnKill::Continue,
+            |cx, start, thread| {
+                cx.cache.processed(ino.0, thread);
+                cx.handles.flushed(handle, owner);
+                if super::handles::is_direct(handle) {
+                    cx.fs.disk().hasten();
+                }
+                if let Some(unlocking) = cx.close_locks(ino, [owner]) {
+                    cx.close_with(unlocking).await;
+                }
+                empty(cx.warn_at_close(cx.ino(ino), handle), reply);
             }
-            if let Some(unlocking) = cx.close_locks(ino, [owner]) {
-                cx.close_with(unlocking).await;
-            }
-            empty(cx.warn_at_close(cx.ino(ino), handle), reply);
-        });
+        );
     }
 
     fn release(
@@ -593,25 +929,54 @@ impl fuser::Filesystem for Fuse {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
-            cx.loss_guard.released(ino.0, handle);
-            let closing = cx.clone();
-            let closed = cx.close_with(async move {
-                if let Some(unlocking) = closing.close_locks(ino, closing.handles.released(ino.0, handle).chain(owner)) {
-                    unlocking.await;
-                }
-                closing.twins.forget(ino.0, || closing.handles.may_be_mapped(ino.0));
-                if closing.handles.claim(handle) { closing.fs.close(closing.ino(ino)).await } else { Ok(()) }
-            });
-            empty(closed.await.unwrap_or(Ok(())), reply);
-        });
+        operation!(
+            self,
+            request,
+            RELEASE,
+            OnKill::Continue,
+            |cx, start, thread| {
+                cx.loss_guard.released(ino.0, handle);
+                let closing = cx.clone();
+                let closed = cx.close_with(async move {
+                    if let Some(unlocking) = closing
+                        .close_locks(ino, closing.handles.released(ino.0, handle).chain(owner))
+                    {
+                        unlocking.await;
+                    }
+                    closing
+                        .twins
+                        .forget(ino.0, || closing.handles.may_be_mapped(ino.0));
+                    if closing.handles.claim(handle) {
+                        closing.fs.close(closing.ino(ino)).await
+                    } else {
+                        Ok(())
+                    }
+                });
+                empty(closed.await.unwrap_or(Ok(())), reply);
+            }
+        );
     }
 
-    fn fsync(&self, request: &Request, ino: INodeNo, handle: FileHandle, data_only: bool, reply: ReplyEmpty) {
+    fn fsync(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        data_only: bool,
+        reply: ReplyEmpty,
+    ) {
         operation!(self, request, FSYNC, |cx, start, thread| {
-            // The error of a spoiled handle is a report too. Otherwise the next program's first `fsync` would fail.
+            // The error of a spoiled handle is a report too. Otherwise the next program's first
+            // `fsync` would fail.
             let synced = cx.sync(cx.ino(ino), Some(handle), data_only).await;
-            empty(if cx.loss_guard.is_spoiled(ino.0, handle) { Err(FsError::Refused) } else { synced }, reply);
+            empty(
+                if cx.loss_guard.is_spoiled(ino.0, handle) {
+                    Err(FsError::Refused)
+                } else {
+                    synced
+                },
+                reply,
+            );
         });
     }
 
@@ -631,7 +996,9 @@ impl fuser::Filesystem for Fuse {
             return reply.error(Errno::EIO);
         }
         let (first, last) = (start, end);
-        operation!(self, request, LOCK, |cx, start, thread| { cx.get_lock(ino, owner, first, last, typ, reply).await });
+        operation!(self, request, LOCK, |cx, start, thread| {
+            cx.get_lock(ino, owner, first, last, typ, reply).await
+        });
     }
 
     fn setlk(
@@ -647,7 +1014,13 @@ impl fuser::Filesystem for Fuse {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let call = LockCall { space: LockSpace::Record, range: locks::range(start, end), typ, pid, waits: sleep };
+        let call = LockCall {
+            space: LockSpace::Record,
+            range: locks::range(start, end),
+            typ,
+            pid,
+            waits: sleep,
+        };
         self.lock(request, (ino, handle), owner, call, reply);
     }
 
@@ -662,7 +1035,13 @@ impl fuser::Filesystem for Fuse {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        let call = LockCall { space: LockSpace::Flock, range: LockRange::ALL, typ, pid, waits: sleep };
+        let call = LockCall {
+            space: LockSpace::Flock,
+            range: LockRange::ALL,
+            typ,
+            pid,
+            waits: sleep,
+        };
         self.lock(request, (ino, handle), owner, call, reply);
     }
 
@@ -671,41 +1050,88 @@ impl fuser::Filesystem for Fuse {
             if cx.invalidator.recognise(thread) {
                 return reply.opened(ASIDE, FopenFlags::empty());
             }
-            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else { return };
+            let Some(reply) = cx.serve_sync_command(thread, flags, reply).await else {
+                return;
+            };
             // After an open directory was removed, it still has attributes, and is empty.
             match cx.fs.open(cx.ino(ino), translate::open_flags(flags)).await {
                 Ok(_) => {
-                    let unnoticed = if flags.0 & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
-                    reply.opened(FileHandle(cx.handles.crashes() << CRASHES | unnoticed), FopenFlags::empty());
+                    let unnoticed = if flags.0 & nix::libc::O_NOATIME != 0 {
+                        UNNOTICED
+                    } else {
+                        0
+                    };
+                    reply.opened(
+                        FileHandle(cx.handles.crashes() << CRASHES | unnoticed),
+                        FopenFlags::empty(),
+                    );
                 }
-                // A working directory that was removed can be opened, but the kernel lets no program list it.
-                Err(FsError::Stale) if cx.cache.last_attributes(ino.0).is_some() => reply.opened(ASIDE, FopenFlags::empty()),
+                // A working directory that was removed can be opened, but the kernel lets no
+                // program list it.
+                Err(FsError::Stale) if cx.cache.last_attributes(ino.0).is_some() => {
+                    reply.opened(ASIDE, FopenFlags::empty())
+                }
                 Err(error) => reply.error(errno(&cx.vanished.note(thread, error))),
             }
         });
     }
 
-    fn releasedir(&self, request: &Request, ino: INodeNo, handle: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+    fn releasedir(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        _flags: OpenFlags,
+        reply: ReplyEmpty,
+    ) {
         if handle == ASIDE || handle.0 >> CRASHES != self.0.handles.crashes() {
             return reply.ok();
         }
-        operation!(self, request, RELEASE, OnKill::Continue, |cx, start, thread| {
-            let closing = cx.clone();
-            let closed = cx.close_with(async move { closing.fs.close(closing.ino(ino)).await });
-            empty(closed.await.unwrap_or(Ok(())), reply);
-        });
+        operation!(
+            self,
+            request,
+            RELEASE,
+            OnKill::Continue,
+            |cx, start, thread| {
+                let closing = cx.clone();
+                let closed = cx.close_with(async move { closing.fs.close(closing.ino(ino)).await });
+                empty(closed.await.unwrap_or(Ok(())), reply);
+            }
+        );
     }
 
-    fn readdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         operation!(self, request, READDIR, |cx, start, thread| {
             let mut add = |node, entry: &DirEntry| {
-                !reply.add(node, entry.next_cookie, translate::kind(entry.kind), OsStr::from_bytes(&entry.name))
+                !reply.add(
+                    node,
+                    entry.next_cookie,
+                    translate::kind(entry.kind),
+                    OsStr::from_bytes(&entry.name),
+                )
             };
             let listed = if cx.is_past(ino) {
-                cx.list_past((ino, handle), offset, Detail::Names, &mut |entry, shown| add(shown.attributes.ino, entry)).await
+                cx.list_past((ino, handle), offset, Detail::Names, &mut |entry, shown| {
+                    add(shown.attributes.ino, entry)
+                })
+                .await
             } else {
                 let mut add = |entry: DirEntry| add(cx.identity.shown(entry.ino), &entry);
-                cx.list(ino, handle.0 & UNNOTICED != 0, offset, &mut add, Detail::Names).await
+                cx.list(
+                    ino,
+                    handle.0 & UNNOTICED != 0,
+                    offset,
+                    &mut add,
+                    Detail::Names,
+                )
+                .await
             };
             match listed {
                 Ok(()) => reply.ok(),
@@ -714,13 +1140,28 @@ impl fuser::Filesystem for Fuse {
         });
     }
 
-    fn readdirplus(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+    fn readdirplus(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        reply: ReplyDirectoryPlus,
+    ) {
         operation!(self, request, READDIR, |cx, start, thread| {
-            cx.list_with_attributes(start, thread, ino, handle.0 & UNNOTICED != 0, offset, reply).await;
+            cx.list_with_attributes(start, thread, ino, handle.0 & UNNOTICED != 0, offset, reply)
+                .await;
         });
     }
 
-    fn fsyncdir(&self, request: &Request, ino: INodeNo, _handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
+    fn fsyncdir(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _handle: FileHandle,
+        _data_only: bool,
+        reply: ReplyEmpty,
+    ) {
         operation!(self, request, FSYNC, |cx, start, thread| {
             empty(cx.sync(cx.ino(ino), None, false).await, reply);
         });
@@ -736,9 +1177,16 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, STATFS, |cx, start, thread| {
             cx.serve_umount_command(thread).await;
             match cx.fs.stat_fs_at(cx.ino(ino)).await {
-                Ok(s) => {
-                    reply.statfs(s.blocks, s.free, s.available, s.files, s.files_free, s.block_size, s.name_max, s.block_size)
-                }
+                Ok(s) => reply.statfs(
+                    s.blocks,
+                    s.free,
+                    s.available,
+                    s.files,
+                    s.files_free,
+                    s.block_size,
+                    s.name_max,
+                    s.block_size,
+                ),
                 Err(error) => reply.error(errno(&error)),
             }
         });
@@ -764,21 +1212,39 @@ impl fuser::Filesystem for Fuse {
             _ => return reply.error(Errno::EINVAL),
         };
         let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
-        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
-            let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
-            if name.starts_with(b"security.") {
-                cx.write_back(ino, thread).await;
+        operation!(
+            self,
+            request,
+            SETXATTR,
+            changes(ino, reply),
+            |cx, start, thread| {
+                let permit = |found: &Attributes| {
+                    permissions::change_list(&caller, cx.is_checked(checked, found), found)
+                };
+                if name.starts_with(b"security.") {
+                    cx.write_back(ino, thread).await;
+                }
+                let changing = cx.change_list(&name, ino, thread);
+                let node = cx.ino(ino);
+                let result = cx
+                    .fs
+                    .set_xattr_with(node, &name, &value, mode, &permit)
+                    .await;
+                cx.listed(ino, changing);
+                Peer::changed(&*cx, node.0);
+                empty(result, reply);
             }
-            let changing = cx.change_list(&name, ino, thread);
-            let node = cx.ino(ino);
-            let result = cx.fs.set_xattr_with(node, &name, &value, mode, &permit).await;
-            cx.listed(ino, changing);
-            Peer::changed(&*cx, node.0);
-            empty(result, reply);
-        });
+        );
     }
 
-    fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+    fn getxattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        size: u32,
+        reply: ReplyXattr,
+    ) {
         if ino == SNAPSHOT_DIR {
             return reply.error(errno(&FsError::NoData));
         }
@@ -787,14 +1253,26 @@ impl fuser::Filesystem for Fuse {
         operation!(self, request, GETXATTR, |cx, start, thread| {
             let mut began = start;
             let value = loop {
-                let value = cx.reading(ino, None, async |fs, ino| fs.get_xattr(ino, &name).await).await;
+                let value = cx
+                    .reading(ino, None, async |fs, ino| fs.get_xattr(ino, &name).await)
+                    .await;
                 // The kernel caches access lists, and their absence, until it gets an invalidation.
                 if !is_list || cx.cache.record_list(began, thread, ino.0) {
                     break value;
                 }
                 began = cx.cache.begin();
             };
-            sized(value.map_err(|error| if is_live { cx.vanished.note(thread, error) } else { error }), size, reply);
+            sized(
+                value.map_err(|error| {
+                    if is_live {
+                        cx.vanished.note(thread, error)
+                    } else {
+                        error
+                    }
+                }),
+                size,
+                reply,
+            );
         });
     }
 
@@ -804,25 +1282,46 @@ impl fuser::Filesystem for Fuse {
         }
         let caller = self.rights(request);
         operation!(self, request, GETXATTR, |cx, start, thread| {
-            sized(cx.reading(ino, None, async |fs, ino| permissions::list_xattr(&caller, fs, ino).await).await, size, reply);
+            sized(
+                cx.reading(ino, None, async |fs, ino| {
+                    permissions::list_xattr(&caller, fs, ino).await
+                })
+                .await,
+                size,
+                reply,
+            );
         });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.as_bytes().to_vec();
         let (caller, checked) = (self.rights(request), self.0.cache.checked_owner(ino.0));
-        operation!(self, request, SETXATTR, changes(ino, reply), |cx, start, thread| {
-            let permit = |found: &Attributes| permissions::change_list(&caller, cx.is_checked(checked, found), found);
-            let changing = cx.change_list(&name, ino, thread);
-            let node = cx.ino(ino);
-            let result = cx.fs.remove_xattr_with(node, &name, &permit).await;
-            cx.listed(ino, changing);
-            Peer::changed(&*cx, node.0);
-            empty(result, reply);
-        });
+        operation!(
+            self,
+            request,
+            SETXATTR,
+            changes(ino, reply),
+            |cx, start, thread| {
+                let permit = |found: &Attributes| {
+                    permissions::change_list(&caller, cx.is_checked(checked, found), found)
+                };
+                let changing = cx.change_list(&name, ino, thread);
+                let node = cx.ino(ino);
+                let result = cx.fs.remove_xattr_with(node, &name, &permit).await;
+                cx.listed(ino, changing);
+                Peer::changed(&*cx, node.0);
+                empty(result, reply);
+            }
+        );
     }
 
-    fn access(&self, _request: &Request, _ino: INodeNo, _mask: fuser::AccessFlags, reply: ReplyEmpty) {
+    fn access(
+        &self,
+        _request: &Request,
+        _ino: INodeNo,
+        _mask: fuser::AccessFlags,
+        reply: ReplyEmpty,
+    ) {
         // The kernel checks permissions itself (`default_permissions`).
         reply.ok();
     }
@@ -842,9 +1341,13 @@ impl fuser::Filesystem for Fuse {
             return reply.error(Errno::EIO);
         }
         match Command::parse(command, data) {
-            Ok(Command::Generation) if self.0.is_past(ino) => reply.ioctl(0, &(handle.0 as u32).to_ne_bytes()),
+            Ok(Command::Generation) if self.0.is_past(ino) => {
+                reply.ioctl(0, &(handle.0 as u32).to_ne_bytes())
+            }
             Ok(Command::Set(_)) if self.0.is_past(ino) => reply.error(Errno::EROFS),
-            Ok(Command::Get(form)) if ino == SNAPSHOT_DIR => reply.ioctl(0, &form.encode(Flags::default())),
+            Ok(Command::Get(form)) if ino == SNAPSHOT_DIR => {
+                reply.ioctl(0, &form.encode(Flags::default()))
+            }
             Ok(command) => self.control(request, (ino, handle), command, reply),
             Err(error) => reply.error(error),
         }
@@ -865,22 +1368,40 @@ impl fuser::Filesystem for Fuse {
         }
         let caller = self.rights(request);
         operation!(self, request, FALLOCATE, |cx, start, thread| {
-            let Some((what, keep_size)) = translate::allocation(mode) else { return reply.error(Errno::EOPNOTSUPP) };
+            let Some((what, keep_size)) = translate::allocation(mode) else {
+                return reply.error(Errno::EOPNOTSUPP);
+            };
             let change = Change::of(&caller, (ino, handle), None);
             let result = cx.modify(change, async |terms| {
-                cx.fs.allocate_with(cx.ino(ino), what, offset, length, keep_size, terms).await?;
+                cx.fs
+                    .allocate_with(cx.ino(ino), what, offset, length, keep_size, terms)
+                    .await?;
                 let end = offset.saturating_add(length);
                 let zeros = what != Allocate::Reserve;
                 if zeros {
                     cx.twins.zero(ino.0, offset, end);
                 }
-                Ok(((), Reach { end: if keep_size { 0 } else { end }, zeros }))
+                Ok((
+                    (),
+                    Reach {
+                        end: if keep_size { 0 } else { end },
+                        zeros,
+                    },
+                ))
             });
             empty(result.await, reply);
         });
     }
 
-    fn lseek(&self, request: &Request, ino: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: i64,
+        whence: i32,
+        reply: ReplyLseek,
+    ) {
         operation!(self, request, LSEEK, |cx, start, thread| {
             if cx.loss_guard.is_spoiled(ino.0, handle) {
                 return reply.error(Errno::EIO);
@@ -913,12 +1434,18 @@ impl fuser::Filesystem for Fuse {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        if self.0.loss_guard.is_spoiled(from.0, from_handle) || self.0.loss_guard.is_spoiled(to.0, to_handle) {
+        if self.0.loss_guard.is_spoiled(from.0, from_handle)
+            || self.0.loss_guard.is_spoiled(to.0, to_handle)
+        {
             return reply.error(Errno::EIO);
         }
         let caller = self.rights(request);
         operation!(self, request, COPY_FILE_RANGE, |cx, start, thread| {
-            let length = if cx.handles.may_be_mapped(to.0) { translate::whole_blocks(to_offset, length) } else { length };
+            let length = if cx.handles.may_be_mapped(to.0) {
+                translate::whole_blocks(to_offset, length)
+            } else {
+                length
+            };
             if length == 0 {
                 // The kernel then copies by itself.
                 return reply.error(Errno::EXDEV);
@@ -926,8 +1453,17 @@ impl fuser::Filesystem for Fuse {
             let change = Change::of(&caller, (to, to_handle), Some((from, from_handle)));
             let (source, target) = ((cx.ino(from), from_offset), (cx.ino(to), to_offset));
             let result = cx.modify(change, async |terms| {
-                let copied = cx.fs.copy_range_with(source, target, length.min(COPY_MAX), terms).await?;
-                Ok((copied, Reach { end: to_offset.saturating_add(copied), zeros: false }))
+                let copied = cx
+                    .fs
+                    .copy_range_with(source, target, length.min(COPY_MAX), terms)
+                    .await?;
+                Ok((
+                    copied,
+                    Reach {
+                        end: to_offset.saturating_add(copied),
+                        zeros: false,
+                    },
+                ))
             });
             written(result.await, reply);
         });

@@ -1,6 +1,7 @@
 //! Answers GETATTR and STATX. STATX also reports the birth time.
 //!
-//! Excludes: what the kernel may cache afterwards (`cached`), and refreshing its cache (`invalidate`).
+//! Excludes: what the kernel may cache afterwards (`cached`), and refreshing its cache
+//! (`invalidate`).
 
 use super::context::Context;
 use super::publish::Occasion;
@@ -15,8 +16,9 @@ use std::time::Duration;
 /// The longest time that `umount` waits for the attributes of the mount.
 const UMOUNT_MAX: Duration = Duration::from_secs(2);
 
-/// Returns when the thread should get an error instead of waiting any longer. `umount` asks for the attributes of the mount, and
-/// works without them. If it waited for the cluster, a machine that has lost the other nodes could not shut down.
+/// Returns when the thread should get an error instead of waiting any longer. `umount` asks for the
+/// attributes of the mount, and works without them. If it waited for the cluster, a machine that
+/// has lost the other nodes could not shut down.
 async fn does_without(thread: u32, is_root: bool) {
     if !is_root || !Thread(thread).is_umount() {
         return std::future::pending().await;
@@ -25,8 +27,8 @@ async fn does_without(thread: u32, is_root: bool) {
 }
 
 impl Context {
-    /// Returns an inode's attributes for a thread whose request began at `start`, and how long the kernel may cache them.
-    /// Requests on behalf of a `read()` carry a handle.
+    /// Returns an inode's attributes for a thread whose request began at `start`, and how long the
+    /// kernel may cache them. Requests on behalf of a `read()` carry a handle.
     pub(crate) async fn current_attributes(
         self: &Arc<Self>,
         start: Moment,
@@ -50,8 +52,12 @@ impl Context {
         let mut attributes = match found {
             Ok(attributes) => attributes,
             Err(error) => {
-                let last_attributes = self.cache.last_attributes(ino.0).filter(|_| error == FsError::Stale);
-                let last_attributes = last_attributes.ok_or_else(|| errno(&self.vanished.note(thread, error)))?;
+                let last_attributes = self
+                    .cache
+                    .last_attributes(ino.0)
+                    .filter(|_| error == FsError::Stale);
+                let last_attributes =
+                    last_attributes.ok_or_else(|| errno(&self.vanished.note(thread, error)))?;
                 // If another mount has removed a directory, this kernel still has the names in it.
                 if !self.invalidator.recognise(thread) {
                     Box::pin(self.pass_name_barrier(thread, ino)).await;
@@ -64,20 +70,33 @@ impl Context {
         }
         let is_ours = self.invalidator.recognise(thread);
         if is_ours {
-            self.invalidator.note_reply(thread, self.identity.attributes(&attributes));
+            self.invalidator
+                .note_reply(thread, self.identity.attributes(&attributes));
         }
-        let how = if is_ours { ReplyKind::Probe } else { ReplyKind::Ordinary };
+        let how = if is_ours {
+            ReplyKind::Probe
+        } else {
+            ReplyKind::Ordinary
+        };
         let mut occasion = Occasion::attributes(start, thread, how);
         match Self::data(&attributes) {
             Some(_) if is_ours => occasion.may_cache = false,
             Some(sent) => {
-                // Waiting is safe here: the caller holds no page lock, this operation has released its tokens, and the probe needs
-                // no other lock.
-                let renew = || Box::pin(self.invalidator.renew(ino.0, sent, false, handle.is_some(), thread));
-                if self.cache.doubt(ino.0, thread, sent) && renew().await.is_err() && handle.is_some() {
-                    // The last resort is an mtime that the kernel cannot have: it purges the pages, unless it drops this reply.
-                    // No program sees the attributes that a `read()` asked for, and with a lifetime of zero the kernel does not
-                    // rely on them.
+                // Waiting is safe here: the caller holds no page lock, this operation has released
+                // its tokens, and the probe needs no other lock.
+                let renew = || {
+                    Box::pin(
+                        self.invalidator
+                            .renew(ino.0, sent, false, handle.is_some(), thread),
+                    )
+                };
+                if self.cache.doubt(ino.0, thread, sent)
+                    && renew().await.is_err()
+                    && handle.is_some()
+                {
+                    // The last resort is an mtime that the kernel cannot have: it purges the pages,
+                    // unless it drops this reply. No program sees the attributes that a `read()`
+                    // asked for, and with a lifetime of zero the kernel does not rely on them.
                     attributes.mtime = translate::another_time(attributes.mtime);
                     occasion.may_cache = false;
                 }

@@ -1,18 +1,20 @@
 //! The state of open files by their handles: the locks taken through them, and failed writes.
 //!
-//! **Locks of an open file** (`F_OFD_SETLK`) end with it, but the kernel does not report that: a RELEASE names an owner only for
-//! flock. A FLUSH always reports that a process closes a file, which ends the record locks of that process. So releasing a handle
-//! ends the locks of all owners that locked through it and that no FLUSH has named.
+//! **Locks of an open file** (`F_OFD_SETLK`) end with it, but the kernel does not report that: a
+//! RELEASE names an owner only for flock. A FLUSH always reports that a process closes a file,
+//! which ends the record locks of that process. So releasing a handle ends the locks of all owners
+//! that locked through it and that no FLUSH has named.
 //!
-//! **Failed writes.** When an asynchronous write fails, the kernel truncates the file to the size that it has cached. That is the
-//! wrong size if other nodes have written. So after a failure a size is set through the handle only if the thread is in a system
-//! call that sets one (`syscall`).
+//! **Failed writes.** When an asynchronous write fails, the kernel truncates the file to the size
+//! that it has cached. That is the wrong size if other nodes have written. So after a failure a
+//! size is set through the handle only if the thread is in a system call that sets one (`syscall`).
 //!
 //! Invariants:
 //! - No two open files of a mount have the same handle.
 //! - The mount state mirrors these tables.
 //!
-//! Excludes: the locks themselves (`sld::Locks`), and the handles that a loss has spoiled (`loss_guard`).
+//! Excludes: the locks themselves (`sld::Locks`), and the handles that a loss has spoiled
+//! (`loss_guard`).
 
 use crate::outlive::mount_state::{Fact, MountState};
 use foldhash::{HashMap, HashSet};
@@ -24,9 +26,10 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bits of a handle. `DIRECT`: it was opened for writing. `SYNCHRONOUS`: changes through it are durable before they are
-/// acknowledged (O_SYNC, O_DSYNC). `UNNOTICED`: reads through it do not count as accesses (O_NOATIME). `MAPPABLE`: a mapping
-/// through it may be written to. The other bits number the handles of a mount.
+/// Bits of a handle. `DIRECT`: it was opened for writing. `SYNCHRONOUS`: changes through it are
+/// durable before they are acknowledged (O_SYNC, O_DSYNC). `UNNOTICED`: reads through it do not
+/// count as accesses (O_NOATIME). `MAPPABLE`: a mapping through it may be written to. The other
+/// bits number the handles of a mount.
 const DIRECT: u64 = 1;
 const SYNCHRONOUS: u64 = 2;
 const UNNOTICED: u64 = 4;
@@ -100,14 +103,19 @@ impl Drop for Writing<'_> {
     fn drop(&mut self) {
         if !self.done {
             self.handles.failed.lock().insert(self.handle.0);
-            self.handles.mount_state.note(Fact::Failed { handle: self.handle.0 });
+            self.handles.mount_state.note(Fact::Failed {
+                handle: self.handle.0,
+            });
         }
     }
 }
 
 impl Handles {
     pub(crate) fn new(mount_state: Arc<MountState>) -> Handles {
-        Handles { mount_state, ..Handles::default() }
+        Handles {
+            mount_state,
+            ..Handles::default()
+        }
     }
 
     /// The number of crashes that the mount has survived.
@@ -115,9 +123,13 @@ impl Handles {
         self.opened.load(Ordering::SeqCst) / PER_CRASH
     }
 
-    /// Takes over the tables from the mount state's facts. Only a planned restart knows the number of the last handle.
+    /// Takes over the tables from the mount state's facts. Only a planned restart knows the number
+    /// of the last handle.
     pub(crate) fn restore(&self, last: Option<u64>, facts: &[Fact]) {
-        self.opened.store(last.unwrap_or_else(|| (self.mount_state.crashes() + 1) * PER_CRASH), Ordering::SeqCst);
+        self.opened.store(
+            last.unwrap_or_else(|| (self.mount_state.crashes() + 1) * PER_CRASH),
+            Ordering::SeqCst,
+        );
         self.mount_state.note_crashes(self.crashes());
         for fact in facts {
             match *fact {
@@ -132,19 +144,40 @@ impl Handles {
     /// Creates a handle for a file that is opened now, with these flags. `direct`: for writing.
     pub(crate) fn open(&self, ino: u64, direct: bool, flags: i32) -> FileHandle {
         let number = self.opened.fetch_add(1, Ordering::SeqCst) + 1;
-        let synchronous = if flags & nix::libc::O_DSYNC != 0 { SYNCHRONOUS } else { 0 };
-        let unnoticed = if flags & nix::libc::O_NOATIME != 0 { UNNOTICED } else { 0 };
-        let mappable = if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR { MAPPABLE } else { 0 };
-        let handle = FileHandle(number << BITS | synchronous | unnoticed | mappable | if direct { DIRECT } else { 0 });
+        let synchronous = if flags & nix::libc::O_DSYNC != 0 {
+            SYNCHRONOUS
+        } else {
+            0
+        };
+        let unnoticed = if flags & nix::libc::O_NOATIME != 0 {
+            UNNOTICED
+        } else {
+            0
+        };
+        let mappable = if flags & nix::libc::O_ACCMODE == nix::libc::O_RDWR {
+            MAPPABLE
+        } else {
+            0
+        };
+        let handle = FileHandle(
+            number << BITS | synchronous | unnoticed | mappable | if direct { DIRECT } else { 0 },
+        );
         self.add(handle, ino);
         handle
     }
 
     fn add(&self, handle: FileHandle, ino: u64) {
         self.files.lock().insert(handle.0, ino);
-        self.mount_state.note(Fact::Open { handle: handle.0, node: ino });
+        self.mount_state.note(Fact::Open {
+            handle: handle.0,
+            node: ino,
+        });
         if reads_and_writes(handle) {
-            self.mappable.lock().entry(ino).or_default().insert(handle.0);
+            self.mappable
+                .lock()
+                .entry(ino)
+                .or_default()
+                .insert(handle.0);
         }
     }
 
@@ -155,7 +188,11 @@ impl Handles {
 
     /// Hold this guard while something is written through a handle.
     pub(crate) fn write(&self, handle: FileHandle) -> Writing<'_> {
-        Writing { handles: self, handle, done: false }
+        Writing {
+            handles: self,
+            handle,
+            done: false,
+        }
     }
 
     /// Whether a write through a handle has failed.
@@ -170,54 +207,98 @@ impl Handles {
 
     /// Forgets the locks on these inodes, and returns them. The mount state keeps them.
     pub(crate) fn take_locks(&self, is_lost: impl Fn(u64) -> bool) -> Vec<Claim> {
-        self.noted_locks.lock().extract_if(|(node, _), _| is_lost(*node)).flat_map(|(_, claims)| claims).collect()
+        self.noted_locks
+            .lock()
+            .extract_if(|(node, _), _| is_lost(*node))
+            .flat_map(|(_, claims)| claims)
+            .collect()
     }
 
     /// Makes the mount state show the locks that an owner holds on a file now.
     pub(crate) fn note_locks(&self, ino: u64, owner: LockOwner, held: impl FnOnce() -> Vec<Claim>) {
         let mut noted = self.noted_locks.lock();
-        let (before, now) = (noted.remove(&(ino, owner.0)).unwrap_or_default(), HashSet::from_iter(held()));
-        now.difference(&before).for_each(|claim| self.mount_state.note(Fact::Lock(*claim)));
-        before.difference(&now).for_each(|claim| self.mount_state.erase(Fact::Lock(*claim)));
+        let (before, now) = (
+            noted.remove(&(ino, owner.0)).unwrap_or_default(),
+            HashSet::from_iter(held()),
+        );
+        now.difference(&before)
+            .for_each(|claim| self.mount_state.note(Fact::Lock(*claim)));
+        before
+            .difference(&now)
+            .for_each(|claim| self.mount_state.erase(Fact::Lock(*claim)));
         if !now.is_empty() {
             noted.insert((ino, owner.0), now);
         }
     }
 
-    /// All owners that may hold locks, each with the kernel's number of the file and with the handle.
+    /// All owners that may hold locks, each with the kernel's number of the file and with the
+    /// handle.
     pub(crate) fn lock_owners(&self) -> Vec<(u64, LockOwner, FileHandle)> {
         let (files, owners) = (self.files.lock(), self.owners.lock());
-        let by_file = owners.iter().filter_map(|(handle, owners)| Some((*files.get(handle)?, owners, FileHandle(*handle))));
-        by_file.flat_map(|(ino, owners, handle)| owners.iter().map(move |owner| (ino, LockOwner(*owner), handle))).collect()
+        let by_file = owners.iter().filter_map(|(handle, owners)| {
+            Some((*files.get(handle)?, owners, FileHandle(*handle)))
+        });
+        by_file
+            .flat_map(|(ino, owners, handle)| {
+                owners
+                    .iter()
+                    .map(move |owner| (ino, LockOwner(*owner), handle))
+            })
+            .collect()
     }
 
     /// Records that an owner took a lock through a handle.
     pub(crate) fn locked(&self, handle: FileHandle, owner: LockOwner) {
-        self.owners.lock().entry(handle.0).or_default().insert(owner.0);
-        self.mount_state.note(Fact::Owner { handle: handle.0, owner: owner.0 });
+        self.owners
+            .lock()
+            .entry(handle.0)
+            .or_default()
+            .insert(owner.0);
+        self.mount_state.note(Fact::Owner {
+            handle: handle.0,
+            owner: owner.0,
+        });
     }
 
     /// A process closed a descriptor of the handle, which releases its locks on the file.
     pub(crate) fn flushed(&self, handle: FileHandle, owner: LockOwner) {
         if let Some(owners) = self.owners.lock().get_mut(&handle.0) {
             owners.remove(&owner.0);
-            self.mount_state.erase(Fact::Owner { handle: handle.0, owner: owner.0 });
+            self.mount_state.erase(Fact::Owner {
+                handle: handle.0,
+                owner: owner.0,
+            });
         }
     }
 
-    /// Claims the duty to close a handle's file. Returns false if the end of the mount has claimed it.
+    /// Claims the duty to close a handle's file. Returns false if the end of the mount has claimed
+    /// it.
     pub(crate) fn claim(&self, handle: FileHandle) -> bool {
         let node = self.files.lock().remove(&handle.0);
-        node.inspect(|&node| self.mount_state.erase(Fact::Open { handle: handle.0, node })).is_some()
+        node.inspect(|&node| {
+            self.mount_state.erase(Fact::Open {
+                handle: handle.0,
+                node,
+            })
+        })
+        .is_some()
     }
 
     /// Claims all files that are still open, with the kernel's inode numbers.
     pub(crate) fn claim_all(&self) -> Vec<(FileHandle, u64)> {
-        self.files.lock().drain().map(|(handle, ino)| (FileHandle(handle), ino)).collect()
+        self.files
+            .lock()
+            .drain()
+            .map(|(handle, ino)| (FileHandle(handle), ino))
+            .collect()
     }
 
     /// Releases a handle. Returns the owners whose locks end with it.
-    pub(crate) fn released(&self, ino: u64, handle: FileHandle) -> impl Iterator<Item = LockOwner> + use<> {
+    pub(crate) fn released(
+        &self,
+        ino: u64,
+        handle: FileHandle,
+    ) -> impl Iterator<Item = LockOwner> + use<> {
         if is_direct(handle) && self.failed.lock().remove(&handle.0) {
             self.mount_state.erase(Fact::Failed { handle: handle.0 });
         }
@@ -230,7 +311,12 @@ impl Handles {
             }
         }
         let owners = self.owners.lock().remove(&handle.0).unwrap_or_default();
-        owners.iter().for_each(|&owner| self.mount_state.erase(Fact::Owner { handle: handle.0, owner }));
+        owners.iter().for_each(|&owner| {
+            self.mount_state.erase(Fact::Owner {
+                handle: handle.0,
+                owner,
+            })
+        });
         owners.into_iter().map(LockOwner)
     }
 }
@@ -242,8 +328,16 @@ mod tests {
     #[test]
     fn a_handle_keeps_its_flags() {
         let handles = Handles::default();
-        let (before, other) = (handles.open(7, true, 0), handles.open(7, false, nix::libc::O_SYNC));
-        assert!(is_direct(before) && !is_direct(other) && !is_synchronous(before) && is_synchronous(other));
+        let (before, other) = (
+            handles.open(7, true, 0),
+            handles.open(7, false, nix::libc::O_SYNC),
+        );
+        assert!(
+            is_direct(before)
+                && !is_direct(other)
+                && !is_synchronous(before)
+                && is_synchronous(other)
+        );
         assert!(!is_unnoticed(other) && is_unnoticed(handles.open(7, false, nix::libc::O_NOATIME)));
         assert!(!reads(before) && reads(other) && reads(handles.open(7, true, nix::libc::O_RDWR)));
     }
@@ -251,7 +345,10 @@ mod tests {
     #[test]
     fn read_write_handles_allow_shared_mappings() {
         let handles = Handles::default();
-        let (writer, both) = (handles.open(7, true, nix::libc::O_WRONLY), handles.open(7, true, nix::libc::O_RDWR));
+        let (writer, both) = (
+            handles.open(7, true, nix::libc::O_WRONLY),
+            handles.open(7, true, nix::libc::O_RDWR),
+        );
         assert!(handles.may_be_mapped(7) && !handles.may_be_mapped(8));
         drop(handles.released(7, both));
         assert!(!handles.may_be_mapped(7));
@@ -279,8 +376,17 @@ mod tests {
             handles.locked(handle, LockOwner(owner));
         }
         handles.flushed(one, LockOwner(10));
-        let gone = |handle| handles.released(7, handle).map(|owner| owner.0).collect::<Vec<_>>();
-        assert_eq!(gone(one), [20], "10 has closed it, and may have locked through another handle since");
+        let gone = |handle| {
+            handles
+                .released(7, handle)
+                .map(|owner| owner.0)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            gone(one),
+            [20],
+            "10 has closed it, and may have locked through another handle since"
+        );
         assert!(gone(one).is_empty());
         assert_eq!(gone(two), [10, 30]);
     }

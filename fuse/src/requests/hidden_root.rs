@@ -1,13 +1,16 @@
 //! Serves the file system's root as the only child of a *hidden root*.
 //!
-//! The kernel creates node 1 before it learns that the daemon supports access lists, and never caches the list of that inode. So
-//! each path through node 1 would cost all users but its owner a request. The kernel does cache the list of a child.
+//! The kernel creates node 1 before it learns that the daemon supports access lists, and never
+//! caches the list of that inode. So each path through node 1 would cost all users but its owner a
+//! request. The kernel does cache the list of a child.
 //!
 //! Invariants:
 //! - The hidden root needs no token, so its requests never wait for the cluster.
-//! - Once the child is on its directory, the hidden root acts like a removed inode. Only an old file handle can still lead to it.
+//! - Once the child is on its directory, the hidden root acts like a removed inode. Only an old
+//!   file handle can still lead to it.
 //!
-//! Excludes: the numbers of the root (`translate`), and how the child gets to its directory (`mount::detached`).
+//! Excludes: the numbers of the root (`translate`), and how the child gets to its directory
+//! (`mount::detached`).
 
 use super::translate::Identity;
 use crate::outlive::MountState;
@@ -20,10 +23,11 @@ use tokio::sync::watch;
 
 /// The name of the child. `findmnt` shows it behind the source.
 ///
-/// No real name should begin with it. libmount would take that path for one that includes the child already, so each `mount -a`
-/// would bind it again.
+/// No real name should begin with it. libmount would take that path for one that includes the child
+/// already, so each `mount -a` would bind it again.
 pub(crate) const CHILD: &str = ".pulsarfs-root";
-/// The name that an older daemon or mount helper uses. The two have different versions during an upgrade.
+/// The name that an older daemon or mount helper uses. The two have different versions during an
+/// upgrade.
 pub(crate) const OLD_CHILD: &str = "root";
 /// The process that mounts looks this name up when the child is on its directory.
 pub(crate) const ATTACHED: &str = "attached";
@@ -35,13 +39,19 @@ pub struct HiddenRoot {
 }
 
 impl HiddenRoot {
-    /// The hidden root that a mount has: a `new` one, or that of the previous daemon. Older daemons made mounts without one.
+    /// The hidden root that a mount has: a `new` one, or that of the previous daemon. Older daemons
+    /// made mounts without one.
     pub(crate) fn of(new: Option<HiddenRoot>, mount_state: &MountState) -> Option<HiddenRoot> {
         if new.is_some() {
             mount_state.note(Fact::HiddenRoot);
         }
         new.or_else(|| {
-            mount_state.facts().contains(&Fact::HiddenRoot).then(|| HiddenRoot { is_attached: watch::Sender::new(true) })
+            mount_state
+                .facts()
+                .contains(&Fact::HiddenRoot)
+                .then(|| HiddenRoot {
+                    is_attached: watch::Sender::new(true),
+                })
         })
     }
 
@@ -57,7 +67,8 @@ impl HiddenRoot {
         })
     }
 
-    /// Like `attached`, but also returns when the mount has ended. Returns whether the mount is on its directory.
+    /// Like `attached`, but also returns when the mount has ended. Returns whether the mount is on
+    /// its directory.
     pub(crate) async fn attached_before(&self, mut stop: watch::Receiver<bool>) -> bool {
         tokio::select! {
             biased;
@@ -75,9 +86,15 @@ impl HiddenRoot {
 
     pub(super) fn lookup(&self, identity: &Identity, name: &[u8], reply: ReplyEntry) {
         if [CHILD, OLD_CHILD].map(str::as_bytes).contains(&name) && !*self.is_attached.borrow() {
-            // The kernel asks for the true attributes before it uses these. It would drop the child's mounts with an expired name.
+            // The kernel asks for the true attributes before it uses these. It would drop the
+            // child's mounts with an expired name.
             let forever = Duration::from_secs(u32::MAX.into());
-            return reply.entry_with_ttls(&Duration::ZERO, &forever, &directory(identity, identity.root_node()), Generation(0));
+            return reply.entry_with_ttls(
+                &Duration::ZERO,
+                &forever,
+                &directory(identity, identity.root_node()),
+                Generation(0),
+            );
         }
         if name == ATTACHED.as_bytes() {
             self.attach();
@@ -87,5 +104,10 @@ impl HiddenRoot {
 }
 
 fn directory(identity: &Identity, ino: INodeNo) -> FileAttr {
-    FileAttr { ino, perm: 0o500, nlink: 1, ..identity.unknown(Ino(ino.0), FileKind::Directory) }
+    FileAttr {
+        ino,
+        perm: 0o500,
+        nlink: 1,
+        ..identity.unknown(Ino(ino.0), FileKind::Directory)
+    }
 }

@@ -1,6 +1,7 @@
 //! Answers `ioctl`: an inode's generation, and the flags of `chattr`.
 //!
-//! The kernel forwards the flags, but does not enforce them. The operations do that, on every node (`ops::Flags`).
+//! The kernel forwards the flags, but does not enforce them. The operations do that, on every node
+//! (`ops::Flags`).
 
 use super::context::Context;
 use super::drive::{OnKill, operation};
@@ -41,8 +42,12 @@ impl Form {
 
     /// `None` if the bytes ask for anything else.
     fn decode(self, bytes: &[u8]) -> Option<Flags> {
-        let ((length, (immutable, append_only)), word) = (self.layout(), u32::from_ne_bytes(*bytes.first_chunk()?));
-        let flags = Flags { is_immutable: word & immutable != 0, is_append_only: word & append_only != 0 };
+        let ((length, (immutable, append_only)), word) =
+            (self.layout(), u32::from_ne_bytes(*bytes.first_chunk()?));
+        let flags = Flags {
+            is_immutable: word & immutable != 0,
+            is_append_only: word & append_only != 0,
+        };
         (bytes.get(..length)? == self.encode(flags)).then_some(flags)
     }
 }
@@ -73,15 +78,35 @@ impl Command {
 }
 
 impl Fuse {
-    pub(super) fn control(&self, request: &Request, (node, handle): (INodeNo, FileHandle), command: Command, reply: ReplyIoctl) {
+    pub(super) fn control(
+        &self,
+        request: &Request,
+        (node, handle): (INodeNo, FileHandle),
+        command: Command,
+        reply: ReplyIoctl,
+    ) {
         let caller = self.rights(request);
         operation!(self, request, IOCTL, |cx, start, thread| {
-            let Ok(ino) = cx.file(node, handle) else { return reply.error(Errno::EIO) };
+            let Ok(ino) = cx.file(node, handle) else {
+                return reply.error(Errno::EIO);
+            };
             let answer = match command {
                 // The reply is an `int`, although the command's number stands for a `long`.
-                Command::Generation => cx.fs.attributes(ino).await.map(|found| (found.generation as u32).to_ne_bytes().to_vec()),
-                Command::Get(form) => cx.reading(node, Some(handle), async |fs, ino| Ok(form.encode(fs.flags(ino).await?))).await,
-                Command::Set(flags) => cx.set_flags(&caller, node, ino, flags).await.map(|()| Vec::new()),
+                Command::Generation => cx
+                    .fs
+                    .attributes(ino)
+                    .await
+                    .map(|found| (found.generation as u32).to_ne_bytes().to_vec()),
+                Command::Get(form) => {
+                    cx.reading(node, Some(handle), async |fs, ino| {
+                        Ok(form.encode(fs.flags(ino).await?))
+                    })
+                    .await
+                }
+                Command::Set(flags) => cx
+                    .set_flags(&caller, node, ino, flags)
+                    .await
+                    .map(|()| Vec::new()),
             };
             match answer {
                 Ok(bytes) => reply.ioctl(0, &bytes),
@@ -92,18 +117,36 @@ impl Fuse {
 }
 
 impl Context {
-    /// Refuses a descriptor through which a program could map an append-only file for writing. Its stores would never reach the
-    /// file, but all readers on this node would see them. The kernel does not know the flag, and maps without a request.
-    pub(super) async fn refuse_mappable(&self, caller: &Rights, ino: Ino, flags: OpenFlags) -> Result<()> {
+    /// Refuses a descriptor through which a program could map an append-only file for writing. Its
+    /// stores would never reach the file, but all readers on this node would see them. The kernel
+    /// does not know the flag, and maps without a request.
+    pub(super) async fn refuse_mappable(
+        &self,
+        caller: &Rights,
+        ino: Ino,
+        flags: OpenFlags,
+    ) -> Result<()> {
         let appends = flags.acc_mode() == OpenAccMode::O_RDWR && flags.0 & nix::libc::O_APPEND != 0;
-        if appends && self.maps_direct.load(Ordering::Relaxed) && self.fs.flags(ino).await.is_ok_and(|flags| flags.is_append_only)
+        if appends
+            && self.maps_direct.load(Ordering::Relaxed)
+            && self
+                .fs
+                .flags(ino)
+                .await
+                .is_ok_and(|flags| flags.is_append_only)
         {
             return permissions::change_flags(caller);
         }
         Ok(())
     }
 
-    async fn set_flags(&self, caller: &Rights, node: INodeNo, ino: Ino, flags: Flags) -> Result<()> {
+    async fn set_flags(
+        &self,
+        caller: &Rights,
+        node: INodeNo,
+        ino: Ino,
+        flags: Flags,
+    ) -> Result<()> {
         if self.fs.flags(ino).await? == flags {
             return Ok(());
         }
@@ -130,11 +173,30 @@ mod tests {
 
     #[test]
     fn only_two_flags_can_be_set() {
-        let set =
-            |number, words: &[u32]| Command::parse(number, &Vec::from_iter(words.iter().flat_map(|word| word.to_ne_bytes())));
-        let append_only = Ok(Command::Set(Flags { is_immutable: false, is_append_only: true }));
-        assert_eq!([set(0x4008_6602, &[0x20]), set(0x401c_5820, &[0x10, 0, 0, 0, 0, 0, 0])], [append_only; 2]);
-        let (no_dump, project) = (set(0x4008_6602, &[0x60]), set(0x401c_5820, &[0, 0, 0, 7, 0, 0, 0]));
-        assert_eq!([no_dump, project, set(0x401c_5820, &[0])], [Err(Errno::EOPNOTSUPP); 3]);
+        let set = |number, words: &[u32]| {
+            Command::parse(
+                number,
+                &Vec::from_iter(words.iter().flat_map(|word| word.to_ne_bytes())),
+            )
+        };
+        let append_only = Ok(Command::Set(Flags {
+            is_immutable: false,
+            is_append_only: true,
+        }));
+        assert_eq!(
+            [
+                set(0x4008_6602, &[0x20]),
+                set(0x401c_5820, &[0x10, 0, 0, 0, 0, 0, 0])
+            ],
+            [append_only; 2]
+        );
+        let (no_dump, project) = (
+            set(0x4008_6602, &[0x60]),
+            set(0x401c_5820, &[0, 0, 0, 7, 0, 0, 0]),
+        );
+        assert_eq!(
+            [no_dump, project, set(0x401c_5820, &[0])],
+            [Err(Errno::EOPNOTSUPP); 3]
+        );
     }
 }

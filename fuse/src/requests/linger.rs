@@ -1,11 +1,12 @@
 //! Keeps one FUSE thread awake for a moment after its reply.
 //!
-//! A program's next request usually follows at once. Waking an idle processor for it takes longer than answering it, above all in a
-//! virtual machine.
+//! A program's next request usually follows at once. Waking an idle processor for it takes longer
+//! than answering it, above all in a virtual machine.
 //!
 //! Invariants:
 //! - At most one thread of a mount lingers. The others sleep in the kernel, and still get requests.
-//! - The thread yields to all other work. If such work exists, or requests are rare, the mount lingers less often.
+//! - The thread yields to all other work. If such work exists, or requests are rare, the mount
+//!   lingers less often.
 
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -34,7 +35,8 @@ impl Prospects {
     /// Counts a reply. Returns whether an attempt may pay.
     fn are_good(&mut self, now: Instant) -> bool {
         self.misses = self.misses.wrapping_add(1);
-        (self.misses < MISSES_MAX || self.misses.is_multiple_of(MISSES_MAX)) && self.paused_until.is_none_or(|until| until <= now)
+        (self.misses < MISSES_MAX || self.misses.is_multiple_of(MISSES_MAX))
+            && self.paused_until.is_none_or(|until| until <= now)
     }
 
     fn note(&mut self, began: Instant, took: Duration, has_found: bool) {
@@ -49,7 +51,9 @@ impl Prospects {
 impl Linger {
     /// Returns when the kernel has a request, or the thread had better sleep.
     pub(crate) fn until(&self, has_request: impl Fn() -> bool) {
-        let Some(mut prospects) = self.0.try_lock() else { return };
+        let Some(mut prospects) = self.0.try_lock() else {
+            return;
+        };
         let began = Instant::now();
         if !prospects.are_good(began) {
             return;
@@ -79,6 +83,9 @@ mod tests {
     fn other_work_causes_a_pause() {
         let (mut prospects, now) = (Prospects::default(), Instant::now());
         prospects.note(now, DISPLACED, true);
-        assert_eq!([4, 5].map(|times| prospects.are_good(now + DISPLACED * times)), [false, true]);
+        assert_eq!(
+            [4, 5].map(|times| prospects.are_good(now + DISPLACED * times)),
+            [false, true]
+        );
     }
 }

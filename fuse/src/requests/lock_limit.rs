@@ -1,7 +1,9 @@
-//! Limits the locks that each user holds through one mount, because each lock takes memory on two nodes.
+//! Limits the locks that each user holds through one mount, because each lock takes memory on two
+//! nodes.
 //!
 //! Invariants:
-//! - One user's locks never count against another user. An owner's locks on a file belong to the user who took the first one.
+//! - One user's locks never count against another user. An owner's locks on a file belong to the
+//!   user who took the first one.
 //! - A request that adds no lock always passes.
 //! - An unlock in the middle of a range adds a lock. It passes up to twice the limit.
 
@@ -27,18 +29,31 @@ pub(crate) struct LockLimit {
 
 /// Whether a request leaves its owner with more locks. Without a kind, it unlocks.
 fn adds(held: &[(LockRange, LockKind)], range: LockRange, kind: Option<LockKind>) -> bool {
-    let Some(kind) = kind else { return held.iter().any(|(held, _)| held.start < range.start && range.end < held.end) };
-    let near = LockRange { start: range.start.saturating_sub(1), end: range.end.saturating_add(1) };
+    let Some(kind) = kind else {
+        return held
+            .iter()
+            .any(|(held, _)| held.start < range.start && range.end < held.end);
+    };
+    let near = LockRange {
+        start: range.start.saturating_sub(1),
+        end: range.end.saturating_add(1),
+    };
     let is_replaced = |held: &LockRange| range.start <= held.start && held.end <= range.end;
-    !held.iter().any(|(held, its)| is_replaced(held) || *its == kind && held.overlaps(near))
+    !held
+        .iter()
+        .any(|(held, its)| is_replaced(held) || *its == kind && held.overlaps(near))
 }
 
 impl LockLimit {
     pub(crate) fn new(max: usize) -> LockLimit {
-        LockLimit { max, counts: Mutex::default() }
+        LockLimit {
+            max,
+            counts: Mutex::default(),
+        }
     }
 
-    /// Whether a user's request may proceed. `held` returns the owner's locks in the space of the request.
+    /// Whether a user's request may proceed. `held` returns the owner's locks in the space of the
+    /// request.
     pub(crate) fn admits(
         &self,
         key: Key,
@@ -46,7 +61,11 @@ impl LockLimit {
         (range, kind): (LockRange, Option<LockKind>),
         held: impl FnOnce() -> Vec<(LockRange, LockKind)>,
     ) -> bool {
-        let max = if kind.is_some() { self.max } else { self.max.saturating_mul(2) };
+        let max = if kind.is_some() {
+            self.max
+        } else {
+            self.max.saturating_mul(2)
+        };
         let first = {
             let counts = self.counts.lock();
             if counts.users.values().all(|count| *count < max) {
@@ -62,7 +81,12 @@ impl LockLimit {
     /// Notes how many locks an owner holds on a file now.
     pub(crate) fn note(&self, key: Key, count: usize, user: impl FnOnce() -> u32) {
         let Counts { owners, users } = &mut *self.counts.lock();
-        let Some((user, before)) = owners.remove(&key).or_else(|| (count > 0).then(|| (user(), 0))) else { return };
+        let Some((user, before)) = owners
+            .remove(&key)
+            .or_else(|| (count > 0).then(|| (user(), 0)))
+        else {
+            return;
+        };
         let total = users.remove(&user).unwrap_or(0) + count - before;
         owners.extend((count > 0).then_some((key, (user, count))));
         users.extend((total > 0).then_some((user, total)));
@@ -78,19 +102,48 @@ mod tests {
     /// Tries all pairs of locks and all requests on six bytes against the table itself.
     #[test]
     fn only_growing_requests_count_as_adding() {
-        let ranges = || (0..6).flat_map(|start| (start..6).map(move |end| LockRange { start, end }));
-        let locks = || ranges().flat_map(|range| [Read, Write].map(|kind| HeldLock { owner: 0, range, kind, pid: 0 }));
-        for (first, second) in locks().flat_map(|first| locks().map(move |second| (first.clone(), second))) {
+        let ranges =
+            || (0..6).flat_map(|start| (start..6).map(move |end| LockRange { start, end }));
+        let locks = || {
+            ranges().flat_map(|range| {
+                [Read, Write].map(|kind| HeldLock {
+                    owner: 0,
+                    range,
+                    kind,
+                    pid: 0,
+                })
+            })
+        };
+        for (first, second) in
+            locks().flat_map(|first| locks().map(move |second| (first.clone(), second)))
+        {
             let mut table = LockTable::default();
-            [first, second].into_iter().for_each(|lock| table.lock(lock));
-            let held: Vec<_> = table.held().iter().map(|lock| (lock.range, lock.kind)).collect();
-            for (range, kind) in ranges().flat_map(|range| [None, Some(Read), Some(Write)].map(|kind| (range, kind))) {
+            [first, second]
+                .into_iter()
+                .for_each(|lock| table.lock(lock));
+            let held: Vec<_> = table
+                .held()
+                .iter()
+                .map(|lock| (lock.range, lock.kind))
+                .collect();
+            for (range, kind) in
+                ranges().flat_map(|range| [None, Some(Read), Some(Write)].map(|kind| (range, kind)))
+            {
                 let mut after = table.clone();
                 match kind {
-                    Some(kind) => after.lock(HeldLock { owner: 0, range, kind, pid: 0 }),
+                    Some(kind) => after.lock(HeldLock {
+                        owner: 0,
+                        range,
+                        kind,
+                        pid: 0,
+                    }),
                     None => _ = after.unlock(&0, range),
                 }
-                assert_eq!(adds(&held, range, kind), after.held().len() > held.len(), "{held:?}, {range:?} {kind:?}");
+                assert_eq!(
+                    adds(&held, range, kind),
+                    after.held().len() > held.len(),
+                    "{held:?}, {range:?} {kind:?}"
+                );
             }
         }
     }
@@ -99,15 +152,23 @@ mod tests {
     fn each_user_has_a_limit() {
         let limit = LockLimit::new(3);
         let byte = LockRange { start: 5, end: 5 };
-        let admits = |key, user, kind| limit.admits(key, || user, (byte, kind), || vec![(LockRange::ALL, Read)]);
+        let admits = |key, user, kind| {
+            limit.admits(key, || user, (byte, kind), || vec![(LockRange::ALL, Read)])
+        };
         limit.note((1, 1), 2, || 1000);
         assert!(admits((2, 1), 1000, Some(Write)));
         limit.note((2, 1), 1, || 1000);
         assert!(!admits((3, 1), 1000, Some(Write)) && !admits((2, 1), 0, Some(Write)));
-        assert!(admits((3, 2), 1001, Some(Write)) && admits((2, 1), 1000, Some(Read)) && admits((2, 1), 1000, None));
+        assert!(
+            admits((3, 2), 1001, Some(Write))
+                && admits((2, 1), 1000, Some(Read))
+                && admits((2, 1), 1000, None)
+        );
         limit.note((2, 1), 4, || 0);
         assert!(!admits((2, 1), 1000, None));
-        [(1, 1), (2, 1)].into_iter().for_each(|key| limit.note(key, 0, || 0));
+        [(1, 1), (2, 1)]
+            .into_iter()
+            .for_each(|key| limit.note(key, 0, || 0));
         let counts = limit.counts.lock();
         assert!(counts.owners.is_empty() && counts.users.is_empty());
     }

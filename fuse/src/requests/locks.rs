@@ -2,10 +2,12 @@
 //!
 //! Record locks (`fcntl`) and flock are two separate spaces.
 //!
-//! The kernel does not say which lock a request relies on, and a program may never use its lock file again. So a lost lock spoils
-//! all handles of its file, and blocks its program (`loss_guard`).
+//! The kernel does not say which lock a request relies on, and a program may never use its lock
+//! file again. So a lost lock spoils all handles of its file, and blocks its program
+//! (`loss_guard`).
 //!
-//! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has `SA_RESTART`.
+//! Any signal ends a wait for a lock. The kernel restarts the call if the signal's handler has
+//! `SA_RESTART`.
 
 use super::context::Context;
 use crate::caller::{Rights, Thread};
@@ -42,7 +44,10 @@ pub(crate) struct LockCall {
 }
 
 pub(crate) fn range(start: u64, end: u64) -> LockRange {
-    LockRange { start, end: if end >= TO_END { u64::MAX } else { end } }
+    LockRange {
+        start,
+        end: if end >= TO_END { u64::MAX } else { end },
+    }
 }
 
 fn kind(typ: i32) -> Option<LockKind> {
@@ -55,18 +60,49 @@ fn kind(typ: i32) -> Option<LockKind> {
 
 impl Context {
     fn target(&self, node: INodeNo, space: LockSpace) -> LockTarget {
-        LockTarget { object: ObjectId::Inode(self.ino(node).0), space }
+        LockTarget {
+            object: ObjectId::Inode(self.ino(node).0),
+            space,
+        }
     }
 
     /// `F_GETLK`, which reports record locks only.
-    pub(crate) async fn get_lock(&self, node: INodeNo, owner: LockOwner, start: u64, end: u64, typ: i32, reply: ReplyLock) {
-        let Some(locks) = &self.locks else { return reply.error(Errno::ENOSYS) };
-        let Some(kind) = kind(typ) else { return reply.error(Errno::EINVAL) };
-        match locks.query(self.target(node, LockSpace::Record), owner.0, range(start, end), kind).await {
+    pub(crate) async fn get_lock(
+        &self,
+        node: INodeNo,
+        owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        reply: ReplyLock,
+    ) {
+        let Some(locks) = &self.locks else {
+            return reply.error(Errno::ENOSYS);
+        };
+        let Some(kind) = kind(typ) else {
+            return reply.error(Errno::EINVAL);
+        };
+        match locks
+            .query(
+                self.target(node, LockSpace::Record),
+                owner.0,
+                range(start, end),
+                kind,
+            )
+            .await
+        {
             Ok(LockAnswer::Conflict(held)) => {
-                let typ = if held.kind == LockKind::Read { F_RDLCK } else { F_WRLCK };
+                let typ = if held.kind == LockKind::Read {
+                    F_RDLCK
+                } else {
+                    F_WRLCK
+                };
                 // The id of a process on another node means nothing here.
-                let pid = if held.owner.node == self.node { held.pid } else { 0 };
+                let pid = if held.owner.node == self.node {
+                    held.pid
+                } else {
+                    0
+                };
                 reply.locked(held.range.start, held.range.end.min(TO_END), typ, pid);
             }
             Ok(_) => reply.locked(0, 0, F_UNLCK, 0),
@@ -83,32 +119,55 @@ impl Context {
         owner: LockOwner,
         call: LockCall,
     ) -> Result<(), Errno> {
-        let LockCall { space, range, typ, pid, waits } = call;
+        let LockCall {
+            space,
+            range,
+            typ,
+            pid,
+            waits,
+        } = call;
         if typ != F_UNLCK && self.loss_guard.is_spoiled(node.0, handle) {
             return Err(Errno::EIO);
         }
-        let (locks, target, kind, thread) =
-            (self.locks.as_ref().ok_or(Errno::ENOSYS)?, self.target(node, space), kind(typ), caller.thread);
+        let (locks, target, kind, thread) = (
+            self.locks.as_ref().ok_or(Errno::ENOSYS)?,
+            self.target(node, space),
+            kind(typ),
+            caller.thread,
+        );
         let held = || {
             let claims = locks.claims(ObjectId::Inode(node.0), owner.0).into_iter();
-            claims.filter(|claim| claim.target.space == space).map(|claim| (claim.range, claim.kind)).collect()
+            claims
+                .filter(|claim| claim.target.space == space)
+                .map(|claim| (claim.range, claim.kind))
+                .collect()
         };
-        if !self.lock_limit.admits((node.0, owner.0), || caller.user().unwrap_or(NO_USER), (range, kind), held) {
+        if !self.lock_limit.admits(
+            (node.0, owner.0),
+            || caller.user().unwrap_or(NO_USER),
+            (range, kind),
+            held,
+        ) {
             return Err(Errno::ENOLCK);
         }
-        // A shared flock is released before it becomes exclusive, even if the exclusive one is then refused. So two such upgrades at
-        // the same time do not wait for each other. See flock(2).
-        let upgrades =
-            space == LockSpace::Flock && kind == Some(LockKind::Write) && locks.holds(target, owner.0) == Some(LockKind::Read);
+        // A shared flock is released before it becomes exclusive, even if the exclusive one is then
+        // refused. So two such upgrades at the same time do not wait for each other. See flock(2).
+        let upgrades = space == LockSpace::Flock
+            && kind == Some(LockKind::Write)
+            && locks.holds(target, owner.0) == Some(LockKind::Read);
         if kind.is_none() || upgrades {
-            locks.unlock(target, owner.0, range).await.map_err(|_| Errno::EIO)?;
+            locks
+                .unlock(target, owner.0, range)
+                .await
+                .map_err(|_| Errno::EIO)?;
             self.note_locks(node, owner, Some(caller));
         }
         let Some(kind) = kind else { return Ok(()) };
         let program = self.loss_guard.actor(thread).await.program;
         let wait = match waits {
             false => Wait::No,
-            // No deadlock check, as on other file systems: any process can release such a lock, so a cycle of waits may still resolve.
+            // No deadlock check, as on other file systems: any process can release such a lock, so
+            // a cycle of waits may still resolve.
             true if space == LockSpace::Flock || thread.locks_open_file().await => Wait::Forever,
             true => Wait::UnlessDeadlock,
         };
@@ -120,10 +179,22 @@ impl Context {
             // On a local file system, no signal makes a call fail that gets its lock at once.
             tokio::time::sleep(PATIENCE).await;
         };
-        let asking = locks.lock(target, owner.0, range, kind, pid, wait, Box::pin(interrupted));
+        let asking = locks.lock(
+            target,
+            owner.0,
+            range,
+            kind,
+            pid,
+            wait,
+            Box::pin(interrupted),
+        );
         let answer = match wait {
             Wait::No => asking.await,
-            _ => self.quiescer.wait_outside(request, waiting_for(Cause::Lock, std::pin::pin!(asking))).await,
+            _ => {
+                self.quiescer
+                    .wait_outside(request, waiting_for(Cause::Lock, std::pin::pin!(asking)))
+                    .await
+            }
         };
         match answer {
             Ok(LockAnswer::Done) => {}
@@ -136,21 +207,28 @@ impl Context {
         self.handles.locked(handle, owner);
         self.note_locks(node, owner, Some(caller));
         if self.fs.has_new_name(Ino(node.0)) {
-            // If a crash lost the new file, the next program would create another one and lock that.
+            // If a crash lost the new file, the next program would create another one and lock
+            // that.
             let fs = self.fs.clone();
-            self.runtime.spawn(async move { fs.secure_names(Ino(node.0)).await });
+            self.runtime
+                .spawn(async move { fs.secure_names(Ino(node.0)).await });
         }
         self.refresh_mappings(thread.0, node).await;
         Ok(())
     }
 
-    /// Notes an owner's locks on a file in the mount state, and counts them. Without a caller, it asks their process.
+    /// Notes an owner's locks on a file in the mount state, and counts them. Without a caller, it
+    /// asks their process.
     fn note_locks(&self, node: INodeNo, owner: LockOwner, caller: Option<&Rights>) {
         let Some(locks) = &self.locks else { return };
         self.handles.note_locks(node.0, owner, || {
             let claims = locks.claims(ObjectId::Inode(node.0), owner.0);
             let of_process = || Rights::new(Thread(claims.first()?.pid), None, None).user();
-            let user = || caller.map_or_else(of_process, Rights::user).unwrap_or(NO_USER);
+            let user = || {
+                caller
+                    .map_or_else(of_process, Rights::user)
+                    .unwrap_or(NO_USER)
+            };
             self.lock_limit.note((node.0, owner.0), claims.len(), user);
             claims
         });
@@ -159,31 +237,51 @@ impl Context {
 
     /// Notes the locks that this daemon has taken over from the previous one.
     pub(crate) fn note_all_locks(&self) {
-        self.handles.lock_owners().into_iter().for_each(|(node, owner, _)| self.note_locks(INodeNo(node), owner, None));
+        self.handles
+            .lock_owners()
+            .into_iter()
+            .for_each(|(node, owner, _)| self.note_locks(INodeNo(node), owner, None));
     }
 
-    /// This node has lost its locks on these objects. `inherited` are those that a previous daemon has noted.
+    /// This node has lost its locks on these objects. `inherited` are those that a previous daemon
+    /// has noted.
     pub(crate) fn lose_locks(&self, objects: &[ObjectId], inherited: &[Claim]) {
         let files = BTreeSet::from_iter(loss_guard::inodes(objects));
         let mut claims = self.handles.take_locks(|node| files.contains(&Ino(node)));
         claims.extend(inherited);
-        let pids = BTreeMap::from_iter(claims.iter().map(|claim| ((claim.target.object, claim.owner), claim.pid)));
-        let held = self.handles.lock_owners().into_iter().filter_map(|(node, owner, handle)| {
-            Some((handle, LostLock::new(Ino(node), *pids.get(&(ObjectId::Inode(node), owner.0))?)))
-        });
+        let pids = BTreeMap::from_iter(
+            claims
+                .iter()
+                .map(|claim| ((claim.target.object, claim.owner), claim.pid)),
+        );
+        let held = self
+            .handles
+            .lock_owners()
+            .into_iter()
+            .filter_map(|(node, owner, handle)| {
+                Some((
+                    handle,
+                    LostLock::new(Ino(node), *pids.get(&(ObjectId::Inode(node), owner.0))?),
+                ))
+            });
         let held = Vec::from_iter(held);
         self.loss_guard.lose_locks(&files, &held);
         let lost = BTreeSet::from_iter(
-            held.into_iter().map(|(_, lock)| lock).filter(|lock| lock.name.as_deref() != Some(crate::DRIVER_NAME)),
+            held.into_iter()
+                .map(|(_, lock)| lock)
+                .filter(|lock| lock.name.as_deref() != Some(crate::DRIVER_NAME)),
         );
         if let Some(report) = self.on_loss.get().filter(|_| !lost.is_empty()) {
             report(Lost::Locks(lost.into_iter().collect()));
         }
-        claims.into_iter().for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
+        claims
+            .into_iter()
+            .for_each(|claim| self.mount_state.erase(Fact::Lock(claim)));
     }
 
-    /// Drops outdated pages after a thread acquires a lock, because it will read the previous holder's writes. Loads from a
-    /// mapping send no request, so pages that another node has changed must go now.
+    /// Drops outdated pages after a thread acquires a lock, because it will read the previous
+    /// holder's writes. Loads from a mapping send no request, so pages that another node has
+    /// changed must go now.
     async fn refresh_mappings(&self, thread: u32, node: INodeNo) {
         if !self.cache.may_have_old_pages(node.0) {
             return;
@@ -192,12 +290,20 @@ impl Context {
         if let Some(sent) = attributes.ok().as_ref().and_then(Self::data)
             && self.cache.doubt(node.0, thread, sent)
         {
-            let _ = self.invalidator.renew(node.0, sent, false, true, thread).await;
+            let _ = self
+                .invalidator
+                .renew(node.0, sent, false, true, thread)
+                .await;
         }
     }
 
-    /// Releases all locks of these owners on a file that was closed. Returns the work that is left, if any.
-    pub(crate) fn close_locks<O>(&self, node: INodeNo, owners: O) -> Option<impl Future<Output = ()> + use<O>>
+    /// Releases all locks of these owners on a file that was closed. Returns the work that is left,
+    /// if any.
+    pub(crate) fn close_locks<O>(
+        &self,
+        node: INodeNo,
+        owners: O,
+    ) -> Option<impl Future<Output = ()> + use<O>>
     where
         O: IntoIterator<Item = LockOwner>,
     {
@@ -206,16 +312,26 @@ impl Context {
             self.handles.note_locks(node.0, *owner, Vec::new);
             self.lock_limit.note((node.0, owner.0), 0, || NO_USER);
         });
-        let owners: Vec<LockOwner> = owners.filter(|owner| locks.involves(object, owner.0)).collect();
+        let owners: Vec<LockOwner> = owners
+            .filter(|owner| locks.involves(object, owner.0))
+            .collect();
         let locks = (!owners.is_empty()).then(|| locks.clone())?;
         Some(async move {
-            let targets = [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space });
-            let each = |owner: LockOwner| targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)));
-            // Send all requests before waiting for the first reply: an owner's number may soon be reused, or take a new lock.
+            let targets =
+                [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space });
+            let each = |owner: LockOwner| {
+                targets.map(|target| Box::pin(locks.unlock(target, owner.0, LockRange::ALL)))
+            };
+            // Send all requests before waiting for the first reply: an owner's number may soon be
+            // reused, or take a new lock.
             let mut asked: Vec<_> = owners.into_iter().flat_map(each).collect();
             poll_fn(|context| {
                 asked.retain_mut(|unlocked| unlocked.as_mut().poll(context).is_pending());
-                if asked.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+                if asked.is_empty() {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
             })
             .await;
         })

@@ -1,6 +1,7 @@
 //! Reports the lost changes of a file to `fsync`, `close` and `rename`.
 //!
-//! Only `fsync` clears a report. Programs often ignore the result of `close`, and the kernel drops it in `exec` and `exit`.
+//! Only `fsync` clears a report. Programs often ignore the result of `close`, and the kernel drops
+//! it in `exec` and `exit`.
 //!
 //! | call | fails |
 //! |---|---|
@@ -8,7 +9,8 @@
 //! | `close` | for such a handle until its `fsync` or an acknowledgement, and for the first writer in any case |
 //! | `rename` | once, because a program that saves by rename would publish the file without its changes |
 //!
-//! Invariant: the disk knows which losses no `fsync` has reported, and limits their number. The mount's table follows it.
+//! Invariant: the disk knows which losses no `fsync` has reported, and limits their number. The
+//! mount's table follows it.
 //!
 //! Excludes: the table (`loss_guard`), and `syncfs` (`loss_reports`).
 
@@ -30,14 +32,27 @@ impl Context {
         self.loss_guard.losses().owe(files);
         for &ino in files {
             // Another mount may have changed a generation that this one has never seen.
-            let generation = self.cache.generation(ino.0).filter(|_| ino != self.fs.root() && !self.siblings.has_others());
-            self.loss_guard.losses().reports.insert(ino, Report { generation, ..Report::default() });
+            let generation = self
+                .cache
+                .generation(ino.0)
+                .filter(|_| ino != self.fs.root() && !self.siblings.has_others());
+            self.loss_guard.losses().reports.insert(
+                ino,
+                Report {
+                    generation,
+                    ..Report::default()
+                },
+            );
         }
     }
 
-    /// Records that the mount has refused mapped pages of a file. No program waits for the error, so the file's handles fail.
+    /// Records that the mount has refused mapped pages of a file. No program waits for the error,
+    /// so the file's handles fail.
     pub(crate) fn drop_stores(&self, ino: Ino) {
-        if self.loss_guard.drop_pages(ino, self.cache.generation(ino.0).unwrap_or(0)) {
+        if self
+            .loss_guard
+            .drop_pages(ino, self.cache.generation(ino.0).unwrap_or(0))
+        {
             self.fs.disk().inherit_losses(&[ino.object()]);
         }
         self.hide_stores(ino);
@@ -55,41 +70,63 @@ impl Context {
 
     /// Tells the disk of the reports that the previous daemon still owed.
     pub(crate) fn restore_losses(&self) {
-        self.unreported().into_iter().for_each(|ino| self.fs.disk().restore_loss(ino.object()));
+        self.unreported()
+            .into_iter()
+            .for_each(|ino| self.fs.disk().restore_loss(ino.object()));
     }
 
-    /// Forgets an inode's loss if the disk has: an `fsync` has reported it, or the number belongs to a new inode.
+    /// Forgets an inode's loss if the disk has: an `fsync` has reported it, or the number belongs
+    /// to a new inode.
     pub(crate) fn settle_loss(&self, ino: Ino) {
-        // The disk locks the table while it holds its own lock. So this cannot ask under the table's lock, and asks twice.
+        // The disk locks the table while it holds its own lock. So this cannot ask under the
+        // table's lock, and asks twice.
         let has_loss = || self.fs.disk().has_loss(ino.object());
         if !self.loss_guard.losses().reports.contains_key(&ino) || has_loss() {
             return;
         }
         let report = self.loss_guard.losses().reports.remove(&ino);
         if let Some(report) = report.filter(|_| has_loss()) {
-            self.loss_guard.losses().reports.insert(ino, Report { generation: report.generation, ..Report::default() });
+            self.loss_guard.losses().reports.insert(
+                ino,
+                Report {
+                    generation: report.generation,
+                    ..Report::default()
+                },
+            );
         }
     }
 
-    /// Forgets a loss if another node has given the inode's number to a new file, which has this generation.
+    /// Forgets a loss if another node has given the inode's number to a new file, which has this
+    /// generation.
     pub(crate) async fn spare_successor(&self, ino: Ino, generation: u64) {
         let concerns_other = || {
-            self.loss_guard.losses().reports.get(&ino).and_then(|report| report.generation).is_some_and(|lost| lost != generation)
+            self.loss_guard
+                .losses()
+                .reports
+                .get(&ino)
+                .and_then(|report| report.generation)
+                .is_some_and(|lost| lost != generation)
         };
         if !concerns_other() {
             return;
         }
         // The box keeps the futures of all other look-ups small.
         Box::pin(async {
-            if self.fs.attributes(ino).await.is_ok_and(|now| now.generation == generation) && concerns_other() {
+            if self
+                .fs
+                .attributes(ino)
+                .await
+                .is_ok_and(|now| now.generation == generation)
+                && concerns_other()
+            {
                 self.forget_loss(ino).await;
             }
         })
         .await;
     }
 
-    /// Ends the report of a file for the next run of the service that lost its contents. That run recovers as after a power
-    /// failure, and an error from its first `fsync` would stop it again.
+    /// Ends the report of a file for the next run of the service that lost its contents. That run
+    /// recovers as after a power failure, and an error from its first `fsync` would stop it again.
     pub(crate) async fn spare_fresh_run(&self, actor: &Actor, ino: Ino) {
         if self.loss_guard.losses().starts_afresh(actor, ino) {
             // The box keeps the futures of all other opens small.
@@ -99,13 +136,19 @@ impl Context {
 
     async fn forget_loss(&self, ino: Ino) {
         // The disk forgets a loss when it has reported it.
-        let _ = self.fs.disk().flush(&[FlushTarget::Object(ino.object())]).await;
+        let _ = self
+            .fs
+            .disk()
+            .flush(&[FlushTarget::Object(ino.object())])
+            .await;
         self.settle_loss(ino);
     }
 
     /// Like `settle_loss`, for all inodes.
     pub(crate) fn settle_losses(&self) {
-        self.unreported().into_iter().for_each(|ino| self.settle_loss(ino));
+        self.unreported()
+            .into_iter()
+            .for_each(|ino| self.settle_loss(ino));
     }
 
     /// Whether an inode has an unreported loss that this kind of call meets for the first time.
@@ -122,12 +165,14 @@ impl Context {
 
     /// The result of `close`.
     pub(crate) fn warn_at_close(&self, ino: Ino, handle: FileHandle) -> Result<(), FsError> {
-        // A script never syncs its log, and each of its commands closes that handle. So an acknowledgement ends the repetitions.
+        // A script never syncs its log, and each of its commands closes that handle. So an
+        // acknowledgement ends the repetitions.
         let owes = || {
             let losses = self.loss_guard.losses();
             !losses.are_acknowledged && losses.owed.contains_key(&handle.0)
         };
-        let is_lost = handles::is_direct(handle) && (self.is_first_warning(ino, |report| &mut report.at_close) || owes());
+        let is_lost = handles::is_direct(handle)
+            && (self.is_first_warning(ino, |report| &mut report.at_close) || owes());
         if is_lost { Err(LOST) } else { Ok(()) }
     }
 
@@ -137,13 +182,20 @@ impl Context {
             return Ok(());
         }
         match self.fs.lookup(dir, name).await {
-            Ok(found) if self.is_first_warning(found.ino, |report| &mut report.at_rename) => Err(LOST),
+            Ok(found) if self.is_first_warning(found.ino, |report| &mut report.at_rename) => {
+                Err(LOST)
+            }
             _ => Ok(()),
         }
     }
 
     /// Makes a file durable, or a directory if there is no handle. Also reports an earlier loss.
-    pub(crate) async fn sync(&self, ino: Ino, handle: Option<FileHandle>, data_only: bool) -> Result<(), FsError> {
+    pub(crate) async fn sync(
+        &self,
+        ino: Ino,
+        handle: Option<FileHandle>,
+        data_only: bool,
+    ) -> Result<(), FsError> {
         let (began, mark) = (self.twins.begin(), self.fs.disk().last_commit());
         let synced = self.fs.fsync(ino, data_only).await;
         if synced.is_ok() {
@@ -152,7 +204,8 @@ impl Context {
         }
         self.settle_loss(ino);
         if matches!(synced, Ok(()) | Err(LOST))
-            && handle.is_some_and(|handle| self.loss_guard.losses().owed.remove(&handle.0).is_some())
+            && handle
+                .is_some_and(|handle| self.loss_guard.losses().owed.remove(&handle.0).is_some())
         {
             return Err(LOST);
         }

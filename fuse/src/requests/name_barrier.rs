@@ -1,15 +1,18 @@
-//! Holds a request for a directory's attributes back until the kernel has lost the names that others have changed there.
+//! Holds a request for a directory's attributes back until the kernel has lost the names that
+//! others have changed there.
 //!
-//! The notification about a name needs the directory's lock. A thread that creates or removes a name holds that lock, and checks
-//! the directory's permissions once more. If it waited here, both would wait for each other. But it has used its names by then,
-//! so it passes. Only its stack in the kernel tells it from a thread that still follows a path.
+//! The notification about a name needs the directory's lock. A thread that creates or removes a
+//! name holds that lock, and checks the directory's permissions once more. If it waited here, both
+//! would wait for each other. But it has used its names by then, so it passes. Only its stack in
+//! the kernel tells it from a thread that still follows a path.
 //!
 //! Invariants:
-//! - A check notes the revocations first, and then acquires the token. Otherwise the change that has caused the last one may still
-//!   be to come.
+//! - A check notes the revocations first, and then acquires the token. Otherwise the change that
+//!   has caused the last one may still be to come.
 //! - No thread that may use a name passes before the kernel has lost the wrong ones.
 //! - No wait holds a token.
-//! - A name that has not changed keeps its place in the kernel, so working directories and mounts stay intact.
+//! - A name that has not changed keeps its place in the kernel, so working directories and mounts
+//!   stay intact.
 //!
 //! Excludes: the record of names (`kernel::names`).
 
@@ -18,7 +21,9 @@ use crate::caller::Thread;
 use crate::kernel::cached::Moment;
 use crate::kernel::invalidate::Device;
 use crate::kernel::missing_names;
-use crate::kernel::names::{Check, Event, LATE, LIFETIME_MAX, Name, NameBarrier, OwnChange, Record, Target};
+use crate::kernel::names::{
+    Check, Event, LATE, LIFETIME_MAX, Name, NameBarrier, OwnChange, Record, Target,
+};
 use fs::FsError;
 use fuser::INodeNo;
 use std::io;
@@ -31,7 +36,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 const BLOCKED: Duration = Duration::from_millis(5);
 /// The pause between two looks at a change of this mount that is still running.
 const LOOK: Duration = Duration::from_millis(20);
-/// With more suspects than this, the kernel forgets their files. Judging them could take a round trip for each.
+/// With more suspects than this, the kernel forgets their files. Judging them could take a round
+/// trip for each.
 const SUSPECTS_MANY: usize = 64;
 /// A name that no directory has. A notification about it only waits for the lock.
 const NO_NAME: &[u8] = b"/";
@@ -41,7 +47,8 @@ const NO_NAME: &[u8] = b"/";
 struct Wrong {
     name: Name,
     record: Record,
-    /// It leads to a directory that has moved. A dropped one would have no path, and `getcwd` would fail in it.
+    /// It leads to a directory that has moved. A dropped one would have no path, and `getcwd` would
+    /// fail in it.
     must_keep_path: bool,
 }
 
@@ -56,13 +63,20 @@ struct Verdict {
 impl Verdict {
     /// When no reply can renew the wrong names any more.
     fn settled(&self, counts: impl Fn(&Wrong) -> bool) -> Instant {
-        self.wrong.iter().filter(|wrong| counts(wrong)).map(|wrong| wrong.record.sent + LATE).fold(Instant::now(), Instant::max)
+        self.wrong
+            .iter()
+            .filter(|wrong| counts(wrong))
+            .map(|wrong| wrong.record.sent + LATE)
+            .fold(Instant::now(), Instant::max)
     }
 }
 
 /// Waits for a check. Returns false if the thread uses no further name, and so needs no check.
 async fn wait_for(thread: u32, mut check: Check) -> bool {
-    if timeout_at(check.since + BLOCKED, check.over.changed()).await.is_ok() {
+    if timeout_at(check.since + BLOCKED, check.over.changed())
+        .await
+        .is_ok()
+    {
         return true;
     }
     if Thread(thread).has_used_names().await {
@@ -96,7 +110,13 @@ impl Context {
             return self.cache.names().open(directory.0, event, None);
         }
         let (running, over) = watch::channel(());
-        if !self.cache.names().begin_check(directory.0, Check { since: Instant::now(), over }) {
+        if !self.cache.names().begin_check(
+            directory.0,
+            Check {
+                since: Instant::now(),
+                over,
+            },
+        ) {
             return;
         }
         let (cx, mut stop) = (self.clone(), self.stop.clone());
@@ -111,21 +131,37 @@ impl Context {
         });
     }
 
-    /// Compares the suspects with the directory. A name that the directory cannot confirm counts as wrong.
+    /// Compares the suspects with the directory. A name that the directory cannot confirm counts as
+    /// wrong.
     async fn judge(&self, directory: INodeNo, event: Event) -> Verdict {
         let dir = self.ino(directory);
-        // This waits for the change that has caused the revocation. All its names are suspects afterwards.
+        // This waits for the change that has caused the revocation. All its names are suspects
+        // afterwards.
         let _ = self.fs.attributes(dir).await;
         let (suspects, own_change) = self.cache.names().suspects(Instant::now(), directory.0);
-        let mut suspects =
-            Vec::from_iter(suspects.into_iter().map(|(name, record)| Wrong { name, record, must_keep_path: false }));
+        let mut suspects = Vec::from_iter(suspects.into_iter().map(|(name, record)| Wrong {
+            name,
+            record,
+            must_keep_path: false,
+        }));
         if suspects.len() > SUSPECTS_MANY {
             self.prune(directory, &mut suspects);
         }
         let mut wrong = Vec::new();
-        for Wrong { name, record, .. } in suspects.into_iter().filter(|suspect| Instant::now() < suspect.record.until) {
-            let Target { node, generation, is_directory } = record.target;
-            let found = self.fs.leads_to(dir, &name).await.map(|found| found.map(|(ino, of)| (self.identity.node(ino), of)));
+        for Wrong { name, record, .. } in suspects
+            .into_iter()
+            .filter(|suspect| Instant::now() < suspect.record.until)
+        {
+            let Target {
+                node,
+                generation,
+                is_directory,
+            } = record.target;
+            let found = self
+                .fs
+                .leads_to(dir, &name)
+                .await
+                .map(|found| found.map(|(ino, of)| (self.identity.node(ino), of)));
             if found == Ok((record.target != Target::MISSING).then_some((node, generation))) {
                 continue;
             }
@@ -133,18 +169,28 @@ impl Context {
                 Ok(now) => now.generation != generation || now.nlink == 0,
                 Err(error) => error == FsError::Stale,
             };
-            wrong.push(Wrong { name, record, must_keep_path: is_directory && !is_gone().await });
+            wrong.push(Wrong {
+                name,
+                record,
+                must_keep_path: is_directory && !is_gone().await,
+            });
         }
-        Verdict { event, wrong, own_change }
+        Verdict {
+            event,
+            wrong,
+            own_change,
+        }
     }
 
-    /// Makes the kernel forget the inodes of these names, which needs no lock. Keeps the names of those that are in use.
+    /// Makes the kernel forget the inodes of these names, which needs no lock. Keeps the names of
+    /// those that are in use.
     fn prune(&self, directory: INodeNo, names: &mut Vec<Wrong>) {
         let device = self.invalidator.device();
         names.retain(|Wrong { name, record, .. }| {
             // Before then, a reply that is on its way can bring the inode back.
             let is_old = record.target != Target::MISSING && record.sent.elapsed() >= LATE;
-            let is_lost = is_old && self.abilities().prunes && !device.forget_unused(&[record.target.node]);
+            let is_lost =
+                is_old && self.abilities().prunes && !device.forget_unused(&[record.target.node]);
             if is_lost {
                 self.cache.names().lost(directory.0, name, record);
             }
@@ -159,7 +205,9 @@ impl Context {
             let moved = verdict.wrong.iter().filter(|wrong| wrong.must_keep_path);
             let mut ready = match self.abilities().expires {
                 true => verdict.settled(|wrong| wrong.must_keep_path),
-                false => moved.map(|wrong| wrong.record.until).fold(Instant::now(), Instant::max),
+                false => moved
+                    .map(|wrong| wrong.record.until)
+                    .fold(Instant::now(), Instant::max),
             };
             loop {
                 if ready > Instant::now() {
@@ -179,8 +227,17 @@ impl Context {
             sleep_until(verdict.settled(|_| true)).await;
             let mut left = verdict.wrong.clone();
             self.prune(directory, &mut left);
-            sleep_until(left.iter().map(|wrong| wrong.record.until).fold(Instant::now(), Instant::max)).await;
-            let is_pending = |change| self.cache.names().is_pending(Instant::now(), directory.0, change);
+            sleep_until(
+                left.iter()
+                    .map(|wrong| wrong.record.until)
+                    .fold(Instant::now(), Instant::max),
+            )
+            .await;
+            let is_pending = |change| {
+                self.cache
+                    .names()
+                    .is_pending(Instant::now(), directory.0, change)
+            };
             while verdict.own_change.as_ref().is_some_and(is_pending) {
                 sleep(LOOK).await;
             }
@@ -190,24 +247,51 @@ impl Context {
             () = notified => {}
             () = expired => {}
         }
-        self.cache.names().open(directory.0, verdict.event, verdict.own_change.as_ref());
+        self.cache
+            .names()
+            .open(directory.0, verdict.event, verdict.own_change.as_ref());
     }
 
-    /// Tells the kernel about the wrong names. Returns false if a reply that is on its way may still bring one of them.
+    /// Tells the kernel about the wrong names. Returns false if a reply that is on its way may
+    /// still bring one of them.
     async fn notify(&self, directory: INodeNo, verdict: Verdict) -> io::Result<bool> {
         let (cache, expires) = (self.cache.clone(), self.abilities().expires);
         let work = move |device: &Device| {
-            // The holders of the lock go first. They may replace a wrong name with a right one, which should stay.
-            let first = verdict.own_change.iter().map(|change| &change.name).chain(verdict.wrong.iter().map(|wrong| &wrong.name));
-            let _ = device.forget_name(directory.0, first.map(|name| &**name).find(|_| expires).unwrap_or(NO_NAME), true);
+            // The holders of the lock go first. They may replace a wrong name with a right one,
+            // which should stay.
+            let first = verdict
+                .own_change
+                .iter()
+                .map(|change| &change.name)
+                .chain(verdict.wrong.iter().map(|wrong| &wrong.name));
+            let _ = device.forget_name(
+                directory.0,
+                first
+                    .map(|name| &**name)
+                    .find(|_| expires)
+                    .unwrap_or(NO_NAME),
+                true,
+            );
             let mut is_done = true;
-            for Wrong { name, record, must_keep_path } in verdict.wrong {
-                if cache.names().get(directory.0, &name) != Some(record) || must_keep_path && !expires {
+            for Wrong {
+                name,
+                record,
+                must_keep_path,
+            } in verdict.wrong
+            {
+                if cache.names().get(directory.0, &name) != Some(record)
+                    || must_keep_path && !expires
+                {
                     continue;
                 }
                 let is_old = record.sent.elapsed() >= LATE;
                 // Some kernels look for the name before they take the lock.
-                match device.forget_name(directory.0, &name, expires && is_old).unwrap_or(true) || is_old || !expires {
+                match device
+                    .forget_name(directory.0, &name, expires && is_old)
+                    .unwrap_or(true)
+                    || is_old
+                    || !expires
+                {
                     true => cache.names().lost(directory.0, &name, &record),
                     false => is_done = false,
                 }
@@ -217,8 +301,14 @@ impl Context {
         self.notifier.run(work).await
     }
 
-    /// Whether the kernel may cache missing names. Until that is certain, a look-up that has found nothing may start a trial.
-    pub(crate) fn caches_missing(self: &Arc<Self>, start: Moment, directory: INodeNo, name: &[u8]) -> bool {
+    /// Whether the kernel may cache missing names. Until that is certain, a look-up that has found
+    /// nothing may start a trial.
+    pub(crate) fn caches_missing(
+        self: &Arc<Self>,
+        start: Moment,
+        directory: INodeNo,
+        name: &[u8],
+    ) -> bool {
         if self.trials.have_passed() {
             return true;
         }
@@ -228,7 +318,11 @@ impl Context {
                 sleep(missing_names::DELAY).await;
                 // After a change the name may exist, and any kernel would find it.
                 let is_missing = || cx.cache.is_undisturbed(start, directory.0);
-                let try_it = move |device: &Device| device.forget_name(directory.0, &name, true).unwrap_or(false);
+                let try_it = move |device: &Device| {
+                    device
+                        .forget_name(directory.0, &name, true)
+                        .unwrap_or(false)
+                };
                 let has_found = is_missing() && cx.notifier.run(try_it).await.unwrap_or(false);
                 if is_missing() {
                     cx.trials.note(has_found);

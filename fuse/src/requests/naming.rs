@@ -17,7 +17,8 @@ type Place<'a> = (INodeNo, &'a [u8]);
 impl Context {
     /// Hold this guard while a thread makes or removes a name.
     pub(crate) fn change_name(&self, directory: INodeNo, name: &[u8]) -> Renaming<'_> {
-        self.cache.change_names((directory.0, name), (directory.0, name))
+        self.cache
+            .change_names((directory.0, name), (directory.0, name))
     }
 
     /// Makes an inode that is not opened.
@@ -31,9 +32,19 @@ impl Context {
         reply: ReplyEntry,
     ) {
         let _changing = self.change_name(place.0, place.1);
-        let result = self.by_name(caller.pid, self.fs.make(&caller, self.ino(place.0), place.1, node, mode)).await;
-        self.entry(Occasion::entry(start, caller.pid, ReplyKind::New, Some(place)), result, EntryReply::new(reply, caller.pid))
+        let result = self
+            .by_name(
+                caller.pid,
+                self.fs
+                    .make(&caller, self.ino(place.0), place.1, node, mode),
+            )
             .await;
+        self.entry(
+            Occasion::entry(start, caller.pid, ReplyKind::New, Some(place)),
+            result,
+            EntryReply::new(reply, caller.pid),
+        )
+        .await;
     }
 
     pub(crate) async fn rename(
@@ -46,21 +57,41 @@ impl Context {
         for (directory, name) in places {
             self.spare_snapshot_dir(directory, name).await?;
         }
-        let [(from, name), (to, new_name)] = places.map(|(directory, name)| (self.ino(directory), name));
+        let [(from, name), (to, new_name)] =
+            places.map(|(directory, name)| (self.ino(directory), name));
         self.admit(Source::Thread(Thread(caller.pid)), to).await?;
         self.warn_at_rename(from, name).await?;
         let places = places.map(|(directory, name)| (directory.0, name));
         let _changing = self.cache.change_names(places[0], places[1]);
-        let renamed = self.by_name(caller.pid, self.fs.rename_returning(&caller, from, name, to, new_name, flags)).await?;
-        // The kernel moves its name even if both names have come to lead to one inode. No inode has the number 0.
-        let (there, back) =
-            renamed.map_or((0, None), |(there, back)| (self.identity.node(there), back.map(|ino| self.identity.node(ino))));
+        let renamed = self
+            .by_name(
+                caller.pid,
+                self.fs
+                    .rename_returning(&caller, from, name, to, new_name, flags),
+            )
+            .await?;
+        // The kernel moves its name even if both names have come to lead to one inode. No inode has
+        // the number 0.
+        let (there, back) = renamed.map_or((0, None), |(there, back)| {
+            (
+                self.identity.node(there),
+                back.map(|ino| self.identity.node(ino)),
+            )
+        });
         let back = (flags == RenameFlags::Exchange).then(|| back.unwrap_or(0));
-        for (node, (directory, name)) in [(there, places[1])].into_iter().chain(back.map(|node| (node, places[0]))) {
+        for (node, (directory, name)) in [(there, places[1])]
+            .into_iter()
+            .chain(back.map(|node| (node, places[0])))
+        {
             self.cache.moved(node, Found::new(directory, name));
         }
-        let invalid = self.cache.record_rename(start, caller.pid, places, [Some(there), back]);
-        invalid.into_iter().flatten().for_each(|directory| _ = self.forget_attributes(directory));
+        let invalid = self
+            .cache
+            .record_rename(start, caller.pid, places, [Some(there), back]);
+        invalid
+            .into_iter()
+            .flatten()
+            .for_each(|directory| _ = self.forget_attributes(directory));
         Ok(())
     }
 }

@@ -1,8 +1,10 @@
-//! Reads snapshots, below `.snapshots` or through a mount of one. It answers only the requests whose live form must track the
-//! kernel's cache. `fuse` answers the others for both, with [`Context::reading`].
+//! Reads snapshots, below `.snapshots` or through a mount of one. It answers only the requests
+//! whose live form must track the kernel's cache. `fuse` answers the others for both, with
+//! [`Context::reading`].
 //!
-//! A snapshot never changes, so the kernel keeps its pages, and the daemon invalidates nothing. Names and attributes still expire,
-//! because that is how the kernel learns of a deletion. A handle is the number of its snapshot, so an open file needs no state.
+//! A snapshot never changes, so the kernel keeps its pages, and the daemon invalidates nothing.
+//! Names and attributes still expire, because that is how the kernel learns of a deletion. A handle
+//! is the number of its snapshot, so an open file needs no state.
 //!
 //! Excludes: the requests that would change a snapshot (`route`).
 
@@ -22,8 +24,8 @@ use crate::mount::TRANSFER_MAX;
 use fs::ops::Detail;
 use fs::{DirEntry, FileSystem, FsError, Ino, Result, meters};
 use fuser::{
-    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData, ReplyDirectoryPlus, ReplyEntry,
-    ReplyOpen, Request,
+    Errno, FileAttr, FileHandle, FopenFlags, INodeNo, OpenAccMode, OpenFlags, ReplyData,
+    ReplyDirectoryPlus, ReplyEntry, ReplyOpen, Request,
 };
 use site::{Shown, Site};
 use std::ffi::OsStr;
@@ -40,8 +42,17 @@ type Opened = (INodeNo, FileHandle);
 type Sink<'a> = &'a mut (dyn FnMut(&DirEntry, Shown) -> bool + Send);
 
 impl Fuse {
-    pub(super) fn lookup_past(&self, request: &Request, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (name, reply) = (name.as_bytes().to_vec(), EntryReply::new(reply, request.pid()));
+    pub(super) fn lookup_past(
+        &self,
+        request: &Request,
+        dir: INodeNo,
+        name: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        let (name, reply) = (
+            name.as_bytes().to_vec(),
+            EntryReply::new(reply, request.pid()),
+        );
         operation!(self, request, LOOKUP, |cx, start, thread| {
             if dir == SNAPSHOT_DIR {
                 return cx.look_in_snapshot_dir(start, thread, &name, reply).await;
@@ -56,7 +67,13 @@ impl Fuse {
         });
     }
 
-    pub(super) fn open_past(&self, request: &Request, node: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    pub(super) fn open_past(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        flags: OpenFlags,
+        reply: ReplyOpen,
+    ) {
         if flags.acc_mode() != OpenAccMode::O_RDONLY {
             return reply.error(Errno::EROFS);
         }
@@ -73,33 +90,75 @@ impl Fuse {
                 Ok(site.handle())
             };
             match opened.await {
-                Ok(handle) => reply.opened(handle, FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH),
+                Ok(handle) => reply.opened(
+                    handle,
+                    FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH,
+                ),
                 Err(error) => reply.error(cx.past_errno(node, None, &error)),
             }
         });
     }
 
-    pub(super) fn read_past(&self, request: &Request, (node, handle): Opened, offset: u64, size: u32, reply: ReplyData) {
-        operation!(self, request, READ, OnKill::StopUnasked, |cx, start, thread| {
-            let size = size.min(TRANSFER_MAX);
-            let read = std::pin::pin!(async { cx.ahead.read(&cx.site(node, Some(handle))?, offset, size).await });
-            match cx.background.read(size, read).await {
-                Ok(parts) => {
-                    meters::READ.moved(parts.iter().map(|part| part.len()).sum());
-                    reply.data_vectored(&Vec::from_iter(parts.iter().map(|part| IoSlice::new(part))));
+    pub(super) fn read_past(
+        &self,
+        request: &Request,
+        (node, handle): Opened,
+        offset: u64,
+        size: u32,
+        reply: ReplyData,
+    ) {
+        operation!(
+            self,
+            request,
+            READ,
+            OnKill::StopUnasked,
+            |cx, start, thread| {
+                let size = size.min(TRANSFER_MAX);
+                let read = std::pin::pin!(async {
+                    cx.ahead
+                        .read(&cx.site(node, Some(handle))?, offset, size)
+                        .await
+                });
+                match cx.background.read(size, read).await {
+                    Ok(parts) => {
+                        meters::READ.moved(parts.iter().map(|part| part.len()).sum());
+                        reply.data_vectored(&Vec::from_iter(
+                            parts.iter().map(|part| IoSlice::new(part)),
+                        ));
+                    }
+                    Err(error) => reply.error(cx.past_errno(node, Some(handle), &error)),
                 }
-                Err(error) => reply.error(cx.past_errno(node, Some(handle), &error)),
             }
-        });
+        );
     }
 
-    pub(super) fn readdirplus_past(&self, request: &Request, dir: Opened, offset: u64, mut reply: ReplyDirectoryPlus) {
+    pub(super) fn readdirplus_past(
+        &self,
+        request: &Request,
+        dir: Opened,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
         operation!(self, request, READDIR, |cx, start, thread| {
             let mut has_entries = false;
             let mut add = |entry: &DirEntry, shown: Shown| {
-                let (Shown { attributes, lifetime, generation }, name) = (shown, OsStr::from_bytes(&entry.name));
-                let fits =
-                    !reply.add_with_ttls(attributes.ino, entry.next_cookie, name, &lifetime, &lifetime, &attributes, generation);
+                let (
+                    Shown {
+                        attributes,
+                        lifetime,
+                        generation,
+                    },
+                    name,
+                ) = (shown, OsStr::from_bytes(&entry.name));
+                let fits = !reply.add_with_ttls(
+                    attributes.ino,
+                    entry.next_cookie,
+                    name,
+                    &lifetime,
+                    &lifetime,
+                    &attributes,
+                    generation,
+                );
                 // The kernel takes only the names of `.` and `..`.
                 if fits && name != "." && name != ".." {
                     cx.count_lookup(start, &shown);
@@ -107,9 +166,15 @@ impl Fuse {
                 has_entries |= fits;
                 fits
             };
-            match cx.list_past(dir, offset, Detail::Attributes, &mut add).await {
-                // The kernel must get the entries that count as look-ups. Its next request meets the error again.
-                Err(error) if !has_entries => reply.error(cx.past_errno(dir.0, Some(dir.1), &error)),
+            match cx
+                .list_past(dir, offset, Detail::Attributes, &mut add)
+                .await
+            {
+                // The kernel must get the entries that count as look-ups. Its next request meets
+                // the error again.
+                Err(error) if !has_entries => {
+                    reply.error(cx.past_errno(dir.0, Some(dir.1), &error))
+                }
                 _ => reply.ok(),
             }
         });
@@ -124,19 +189,34 @@ impl Context {
         handle: Option<FileHandle>,
         read: impl AsyncFnOnce(&FileSystem, Ino) -> Result<T>,
     ) -> Result<T> {
-        let site = self.is_past(node).then(|| self.site(node, handle)).transpose()?;
-        let (fs, ino) = site.as_ref().map_or_else(|| (&self.fs, self.ino(node)), |site| (&*site.view, site.ino));
-        read(fs, ino).await.map_err(|error| self.past_error(node, handle, &error))
+        let site = self
+            .is_past(node)
+            .then(|| self.site(node, handle))
+            .transpose()?;
+        let (fs, ino) = site.as_ref().map_or_else(
+            || (&self.fs, self.ino(node)),
+            |site| (&*site.view, site.ino),
+        );
+        read(fs, ino)
+            .await
+            .map_err(|error| self.past_error(node, handle, &error))
     }
 
     /// The attributes of an inode, and their lifetime.
-    pub(super) async fn stat_past(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<(Duration, FileAttr)> {
+    pub(super) async fn stat_past(
+        &self,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+    ) -> Result<(Duration, FileAttr)> {
         if node == SNAPSHOT_DIR {
             let snapshot_dir = self.snapshot_dir();
             return Ok((snapshot_dir.lifetime, snapshot_dir.attributes));
         }
         let (site, lifetime) = (self.site(node, handle)?, self.lease());
-        Ok((lifetime, self.past_attributes(&site, &site.view.attributes(site.ino).await?)))
+        Ok((
+            lifetime,
+            self.past_attributes(&site, &site.view.attributes(site.ino).await?),
+        ))
     }
 
     async fn find_past(&self, dir: INodeNo, name: &[u8]) -> Result<Shown> {
@@ -147,7 +227,13 @@ impl Context {
         Ok(self.show(&site, &site.view.lookup(site.ino, name).await?))
     }
 
-    pub(super) async fn list_past(&self, (node, handle): Opened, offset: u64, detail: Detail, sink: Sink<'_>) -> Result<()> {
+    pub(super) async fn list_past(
+        &self,
+        (node, handle): Opened,
+        offset: u64,
+        detail: Detail,
+        sink: Sink<'_>,
+    ) -> Result<()> {
         if node == SNAPSHOT_DIR {
             self.list_snapshot_dir(offset, detail, sink).await;
             return Ok(());
@@ -155,11 +241,18 @@ impl Context {
         let site = self.site(node, Some(handle))?;
         site.view.check_complete(site.ino).await?;
         let mut pass_on = |entry: DirEntry| match &entry.attributes {
-            _ if entry.name == ".." && self.is_in_snapshot_dir(&site) => sink(&entry, self.snapshot_dir()),
+            _ if entry.name == ".." && self.is_in_snapshot_dir(&site) => {
+                sink(&entry, self.snapshot_dir())
+            }
             Some(found) if entry.ino != self.fs.root() => sink(&entry, self.show(&site, found)),
-            _ => sink(&entry, self.stand_in(site.number, self.past_number(&site, entry.ino), entry.kind)),
+            _ => sink(
+                &entry,
+                self.stand_in(site.number, self.past_number(&site, entry.ino), entry.kind),
+            ),
         };
-        site.view.read_directory_unnoticed(site.ino, offset, &mut pass_on, detail).await
+        site.view
+            .read_directory_unnoticed(site.ino, offset, &mut pass_on, detail)
+            .await
     }
 
     /// Whether a site is a directory directly in `.snapshots`.
@@ -170,6 +263,8 @@ impl Context {
     /// Replies to a look-up with an inode.
     fn enter(&self, start: Moment, shown: Shown, reply: EntryReply) {
         self.count_lookup(start, &shown);
-        reply.take().entry(&shown.lifetime, &shown.attributes, shown.generation);
+        reply
+            .take()
+            .entry(&shown.lifetime, &shown.attributes, shown.generation);
     }
 }

@@ -14,8 +14,9 @@ use std::time::Duration;
 
 /// One mount, as the upcalls see it.
 pub(crate) trait Peer: Send + Sync {
-    /// This node gives up an inode's token, or has changed the inode past this mount. `keep`: the mode that it keeps, if any.
-    /// Returns how long the kernel may still use what the token covered.
+    /// This node gives up an inode's token, or has changed the inode past this mount. `keep`: the
+    /// mode that it keeps, if any. Returns how long the kernel may still use what the token
+    /// covered.
     fn revoked(&self, ino: u64, keep: Option<Mode>) -> Duration;
     /// Attributes of an inode changed on this node, and no reply carries them.
     fn changed(&self, ino: u64);
@@ -31,13 +32,14 @@ pub(crate) trait Peer: Send + Sync {
     fn removed(&self, attributes: &Attributes);
     /// The removed directories that the kernel still holds.
     fn dead_directories(&self) -> Vec<Ino>;
-    /// An inode has a new owner, group or special mode bits, or is about to get a flag of `chattr`. Fetches the stores into its
-    /// mappings, and refreshes the kernel's attributes if it may check permissions against them.
+    /// An inode has a new owner, group or special mode bits, or is about to get a flag of `chattr`.
+    /// Fetches the stores into its mappings, and refreshes the kernel's attributes if it may check
+    /// permissions against them.
     fn given(&self, ino: u64) -> BoxFuture<'_, ()>;
     /// All tokens are lost, and the node's lease has already expired.
     fn reset(&self);
-    /// A restart or an accepted loss may change things without moving a token. Returns how long the kernel may still use what it
-    /// has cached.
+    /// A restart or an accepted loss may change things without moving a token. Returns how long the
+    /// kernel may still use what it has cached.
     fn distrust(&self) -> Duration;
     fn id(&self) -> MountId;
     /// Notes in the mount state that this node still holds its locks.
@@ -49,11 +51,19 @@ impl Peer for Context {
         let node = self.identity.node(fs::Ino(ino));
         if keep.is_some() {
             // Data that was read under the token stays valid while no other node may write.
-            return if self.cache.share(node) { self.forget_attributes(node) } else { Duration::ZERO };
+            return if self.cache.share(node) {
+                self.forget_attributes(node)
+            } else {
+                Duration::ZERO
+            };
         }
         self.twins.share(Some(node));
         let forgotten = self.cache.revoke(node);
-        let wait = if forgotten.attributes { self.forget_attributes(node) } else { Duration::ZERO };
+        let wait = if forgotten.attributes {
+            self.forget_attributes(node)
+        } else {
+            Duration::ZERO
+        };
         if forgotten.pages {
             self.invalidator.refresh(node, forgotten.revocation);
         }
@@ -72,16 +82,29 @@ impl Peer for Context {
     }
 
     fn undone(&self, facts: &[Fact]) {
-        self.loss_guard.undo(facts, Ticks::now()).into_iter().for_each(|ino| self.hide_stores(ino));
+        self.loss_guard
+            .undo(facts, Ticks::now())
+            .into_iter()
+            .for_each(|ino| self.hide_stores(ino));
     }
 
     fn lost(&self, files: &BTreeSet<Ino>) {
-        files.iter().for_each(|ino| self.twins.lose(self.identity.node(*ino)));
+        files
+            .iter()
+            .for_each(|ino| self.twins.lose(self.identity.node(*ino)));
         self.note_losses(files);
     }
 
     fn fetch_stores(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.invalidator.launder(self.fs.open_inodes().into_iter().map(|ino| self.identity.node(ino)).collect()))
+        Box::pin(
+            self.invalidator.launder(
+                self.fs
+                    .open_inodes()
+                    .into_iter()
+                    .map(|ino| self.identity.node(ino))
+                    .collect(),
+            ),
+        )
     }
 
     fn refuse_stores(&self) {
@@ -89,11 +112,17 @@ impl Peer for Context {
     }
 
     fn removed(&self, attributes: &Attributes) {
-        self.cache.removed(self.identity.node(attributes.ino), attributes);
+        self.cache
+            .removed(self.identity.node(attributes.ino), attributes);
     }
 
     fn dead_directories(&self) -> Vec<Ino> {
-        self.cache.all_removed().into_values().filter(|last| last.kind == fs::FileKind::Directory).map(|last| last.ino).collect()
+        self.cache
+            .all_removed()
+            .into_values()
+            .filter(|last| last.kind == fs::FileKind::Directory)
+            .map(|last| last.ino)
+            .collect()
     }
 
     fn given(&self, ino: u64) -> BoxFuture<'_, ()> {
@@ -109,10 +138,11 @@ impl Peer for Context {
     }
 
     fn reset(&self) {
-        // All attributes have expired with the node's lease. Invalidating them now would make the kernel drop
-        // replies to requests that have waited for the cluster.
+        // All attributes have expired with the node's lease. Invalidating them now would make the
+        // kernel drop replies to requests that have waited for the cluster.
         self.revoke_all(false);
-        // This node got no notices of new owners while it was cut off, so it checks all open inodes.
+        // This node got no notices of new owners while it was cut off, so it checks all open
+        // inodes.
         if let Some(notices) = self.notices.clone() {
             let open = self.fs.open_inodes();
             self.runtime.spawn(async move {
@@ -133,7 +163,11 @@ impl Peer for Context {
 
     fn note_epoch(&self) {
         // Until the session starts, the mount state may have locks that are lost.
-        if let Some(locks) = self.locks.as_ref().filter(|_| self.greeting.get().is_some()) {
+        if let Some(locks) = self
+            .locks
+            .as_ref()
+            .filter(|_| self.greeting.get().is_some())
+        {
             self.mount_state.note_epoch(locks.epoch());
         }
     }
@@ -179,7 +213,10 @@ impl Peers {
         all.retain(|peer| peer.strong_count() > 0);
         let peers: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
         drop(all);
-        peers.into_iter().filter(|peer| Some(peer.id()) != own).collect()
+        peers
+            .into_iter()
+            .filter(|peer| Some(peer.id()) != own)
+            .collect()
     }
 }
 

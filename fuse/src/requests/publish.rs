@@ -1,7 +1,7 @@
 //! Gives inodes and names to the kernel, and decides for how long it may cache them.
 //!
-//! Invariant: before the daemon sends a reply, `KernelCache` records everything that the reply lets the kernel cache, so that this
-//! can be invalidated.
+//! Invariant: before the daemon sends a reply, `KernelCache` records everything that the reply lets
+//! the kernel cache, so that this can be invalidated.
 
 use super::context::Context;
 use super::entry_reply::EntryReply;
@@ -35,11 +35,27 @@ pub(crate) struct Occasion<'a> {
 
 impl<'a> Occasion<'a> {
     pub(crate) fn attributes(start: Moment, thread: u32, how: ReplyKind) -> Self {
-        Occasion { start, thread, how, is_entry: false, place: None, may_cache: true }
+        Occasion {
+            start,
+            thread,
+            how,
+            is_entry: false,
+            place: None,
+            may_cache: true,
+        }
     }
 
-    pub(crate) fn entry(start: Moment, thread: u32, how: ReplyKind, place: Option<(INodeNo, &'a [u8])>) -> Self {
-        Occasion { is_entry: true, place, ..Occasion::attributes(start, thread, how) }
+    pub(crate) fn entry(
+        start: Moment,
+        thread: u32,
+        how: ReplyKind,
+        place: Option<(INodeNo, &'a [u8])>,
+    ) -> Self {
+        Occasion {
+            is_entry: true,
+            place,
+            ..Occasion::attributes(start, thread, how)
+        }
     }
 }
 
@@ -64,12 +80,30 @@ impl Context {
 
     /// Records a reply with an inode that is about to be sent.
     pub(crate) fn publish(&self, occasion: Occasion<'_>, attributes: &Attributes) -> Published {
-        let Occasion { start, thread, how, is_entry, place, may_cache } = occasion;
-        let (node, mut shown) = (self.identity.node(attributes.ino), self.identity.attributes(attributes));
-        let (is_directory, generation, data) =
-            (attributes.kind == FileKind::Directory, attributes.generation, Self::data(attributes));
-        data.into_iter().for_each(|data| self.twins.truncate(node, data));
-        let lease = if may_cache { self.lease() } else { Duration::ZERO };
+        let Occasion {
+            start,
+            thread,
+            how,
+            is_entry,
+            place,
+            may_cache,
+        } = occasion;
+        let (node, mut shown) = (
+            self.identity.node(attributes.ino),
+            self.identity.attributes(attributes),
+        );
+        let (is_directory, generation, data) = (
+            attributes.kind == FileKind::Directory,
+            attributes.generation,
+            Self::data(attributes),
+        );
+        data.into_iter()
+            .for_each(|data| self.twins.truncate(node, data));
+        let lease = if may_cache {
+            self.lease()
+        } else {
+            Duration::ZERO
+        };
 
         // A store into a mapping fills a hole without any request.
         let may_fill = looks_empty(attributes) && self.handles.may_be_mapped(node);
@@ -77,7 +111,9 @@ impl Context {
             shown.blocks = 1;
         }
         // A reader whose handle is spoiled must get an error. A rename that restarts must be seen.
-        let must_ask = may_fill || self.loss_guard.has_spoiled(node) || is_directory && self.renames.watch(node);
+        let must_ask = may_fill
+            || self.loss_guard.has_spoiled(node)
+            || is_directory && self.renames.watch(node);
         let answer = Answer {
             thread,
             generation,
@@ -90,24 +126,55 @@ impl Context {
             found: place.map(|(parent, name)| Found::new(parent.0, name)),
             how,
         };
-        let lifetime = self.cache.record(start, node, answer, if must_ask { Duration::ZERO } else { lease });
+        let lifetime = self.cache.record(
+            start,
+            node,
+            answer,
+            if must_ask { Duration::ZERO } else { lease },
+        );
 
-        let for_name = if is_directory && !self.abilities().expires { lease.min(BRIEF) } else { lease };
-        let target = Target { node, generation, is_directory };
-        let name_lifetime = place.map(|(parent, name)| self.cache.record_name(start, (parent.0, name), target, for_name));
-        Published { attributes: shown, lifetime, name_lifetime: name_lifetime.unwrap_or_default() }
+        let for_name = if is_directory && !self.abilities().expires {
+            lease.min(BRIEF)
+        } else {
+            lease
+        };
+        let target = Target {
+            node,
+            generation,
+            is_directory,
+        };
+        let name_lifetime = place.map(|(parent, name)| {
+            self.cache
+                .record_name(start, (parent.0, name), target, for_name)
+        });
+        Published {
+            attributes: shown,
+            lifetime,
+            name_lifetime: name_lifetime.unwrap_or_default(),
+        }
     }
 
     /// Like `publish`, for a name that a thread has just made. It replaces a missing one.
     fn publish_made(&self, occasion: Occasion<'_>, attributes: &Attributes) -> Published {
-        occasion.place.into_iter().for_each(|(parent, name)| _ = self.cache.names().remove(parent.0, name));
+        occasion
+            .place
+            .into_iter()
+            .for_each(|(parent, name)| _ = self.cache.names().remove(parent.0, name));
         let published = self.publish(occasion, attributes);
-        occasion.place.into_iter().for_each(|(parent, _)| self.overtake(parent, occasion.thread));
+        occasion
+            .place
+            .into_iter()
+            .for_each(|(parent, _)| self.overtake(parent, occasion.thread));
         published
     }
 
     /// Replies with an inode that was looked up, made or linked.
-    pub(crate) async fn entry(&self, occasion: Occasion<'_>, result: Result<Attributes, FsError>, reply: EntryReply) {
+    pub(crate) async fn entry(
+        &self,
+        occasion: Occasion<'_>,
+        result: Result<Attributes, FsError>,
+        reply: EntryReply,
+    ) {
         let attributes = match self.introduce(occasion.thread, result).await {
             Ok(attributes) => attributes,
             Err(error) => return reply.error(errno(&error)),
@@ -117,15 +184,37 @@ impl Context {
             ReplyKind::Ordinary | ReplyKind::Probe => self.publish(occasion, &attributes),
         };
         // The kernel has the root with generation 0.
-        let generation = Generation(if attributes.ino == self.fs.root() { 0 } else { attributes.generation });
-        let (shown, lifetime) = self.identity.entry(published.attributes, attributes.ino, published.lifetime);
-        reply.take().entry_with_ttls(&lifetime, &published.name_lifetime, &shown, generation);
+        let generation = Generation(if attributes.ino == self.fs.root() {
+            0
+        } else {
+            attributes.generation
+        });
+        let (shown, lifetime) =
+            self.identity
+                .entry(published.attributes, attributes.ino, published.lifetime);
+        reply
+            .take()
+            .entry_with_ttls(&lifetime, &published.name_lifetime, &shown, generation);
     }
 
     /// Replies to a look-up that has found nothing.
-    pub(crate) fn missing(self: &Arc<Self>, start: Moment, parent: INodeNo, name: &[u8], reply: EntryReply) {
-        let lease = if self.caches_missing(start, parent, name) { self.lease() } else { Duration::ZERO };
-        self.reply_missing(self.cache.record_name(start, (parent.0, name), Target::MISSING, lease), reply);
+    pub(crate) fn missing(
+        self: &Arc<Self>,
+        start: Moment,
+        parent: INodeNo,
+        name: &[u8],
+        reply: EntryReply,
+    ) {
+        let lease = if self.caches_missing(start, parent, name) {
+            self.lease()
+        } else {
+            Duration::ZERO
+        };
+        self.reply_missing(
+            self.cache
+                .record_name(start, (parent.0, name), Target::MISSING, lease),
+            reply,
+        );
     }
 
     /// Tells the kernel that a name is missing, and for how long it may assume that.
@@ -133,15 +222,31 @@ impl Context {
         match lifetime {
             Duration::ZERO => reply.error(Errno::ENOENT),
             lifetime => {
-                let nothing = FileAttr { ino: INodeNo(0), ..self.identity.unknown(self.fs.root(), FileKind::File) };
-                reply.take().entry_with_ttls(&Duration::ZERO, &lifetime, &nothing, Generation(0));
+                let nothing = FileAttr {
+                    ino: INodeNo(0),
+                    ..self.identity.unknown(self.fs.root(), FileKind::File)
+                };
+                reply
+                    .take()
+                    .entry_with_ttls(&Duration::ZERO, &lifetime, &nothing, Generation(0));
             }
         }
     }
 
     /// Answers SETATTR.
-    pub(crate) fn attributes_set(&self, start: Moment, thread: u32, result: Result<Attributes, FsError>, reply: ReplyAttr) {
-        match result.map(|attributes| self.publish(Occasion::attributes(start, thread, ReplyKind::Forced), &attributes)) {
+    pub(crate) fn attributes_set(
+        &self,
+        start: Moment,
+        thread: u32,
+        result: Result<Attributes, FsError>,
+        reply: ReplyAttr,
+    ) {
+        match result.map(|attributes| {
+            self.publish(
+                Occasion::attributes(start, thread, ReplyKind::Forced),
+                &attributes,
+            )
+        }) {
             Ok(published) => reply.attr(&published.lifetime, &published.attributes),
             Err(error) => reply.error(errno(&error)),
         }
@@ -156,14 +261,31 @@ impl Context {
         flags: OpenFlags,
         reply: ReplyCreate,
     ) {
-        let Published { attributes: shown, lifetime, name_lifetime } = self.publish_made(occasion, attributes);
+        let Published {
+            attributes: shown,
+            lifetime,
+            name_lifetime,
+        } = self.publish_made(occasion, attributes);
         // Thread 0 stands for none. The caller has not processed this reply yet.
         let (handle, flags) = self.opened(0, actor, attributes, flags);
-        reply.created_with_ttls(&lifetime, &name_lifetime, &shown, Generation(attributes.generation), handle, flags);
+        reply.created_with_ttls(
+            &lifetime,
+            &name_lifetime,
+            &shown,
+            Generation(attributes.generation),
+            handle,
+            flags,
+        );
     }
 
     /// Call this before the reply to the removal of a name.
-    pub(crate) fn removed_name<T>(&self, thread: u32, parent: INodeNo, name: &[u8], result: &Result<T, FsError>) {
+    pub(crate) fn removed_name<T>(
+        &self,
+        thread: u32,
+        parent: INodeNo,
+        name: &[u8],
+        result: &Result<T, FsError>,
+    ) {
         self.overtake(parent, thread);
         if result.is_ok() {
             self.cache.names().remove(parent.0, name);

@@ -1,7 +1,9 @@
-//! The quiescer that all work of a mount passes. It shuts before another process takes the mount over.
+//! The quiescer that all work of a mount passes. It shuts before another process takes the mount
+//! over.
 //!
 //! Invariants:
-//! - While the quiescer is shut, no request is half done, and no thread of this process waits for the mount in the kernel.
+//! - While the quiescer is shut, no request is half done, and no thread of this process waits for
+//!   the mount in the kernel.
 //! - The quiescer knows each request that waits outside. It forgets the request before the reply.
 
 use super::readers::Readers;
@@ -16,7 +18,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The session still reads the requests of the previous daemon. This acts like `CLOSING`, but `open` does not end it.
+/// The session still reads the requests of the previous daemon. This acts like `CLOSING`, but
+/// `open` does not end it.
 const REPLAYING: u64 = 1 << 60;
 /// The requests wait that the next daemon can take over.
 const SIFTING: u64 = 1 << 61;
@@ -34,7 +37,8 @@ pub(crate) struct Quiescer {
     unanswered: Mutex<HashMap<RequestId, Unanswered>>,
     /// The number of the other requests outside.
     others: AtomicUsize,
-    /// Whether a restart tries to shut the quiescer, or has shut it. Work that can wait must not begin then.
+    /// Whether a restart tries to shut the quiescer, or has shut it. Work that can wait must not
+    /// begin then.
     pub(crate) is_wanted_shut: AtomicBool,
     pub(crate) readers: Arc<Readers>,
 }
@@ -78,8 +82,8 @@ impl Quiescer {
         Listed(self, request.map(Unanswered::id))
     }
 
-    /// All requests that this process has read and not answered, oldest first. `None` if only the kernel could repeat them. The
-    /// quiescer must be shut.
+    /// All requests that this process has read and not answered, oldest first. `None` if only the
+    /// kernel could repeat them. The quiescer must be shut.
     pub(crate) fn unanswered(&self) -> Option<Vec<Unanswered>> {
         (self.readers.all_rest() && self.others.load(SeqCst) == 0).then(|| {
             let mut all = Vec::from_iter(self.unanswered.lock().values().copied());
@@ -91,12 +95,19 @@ impl Quiescer {
     /// `barriers` are the flags that stop all but the daemon's own threads.
     fn try_enter(&self, barriers: u64, is_ours: impl Fn() -> bool) -> Option<Pass<'_>> {
         let may_pass = |state| state & SHUT == 0 && (state & barriers == 0 || is_ours());
-        self.state.fetch_update(SeqCst, SeqCst, |state| may_pass(state).then_some(state + 1)).ok().map(|_| Pass(self))
+        self.state
+            .fetch_update(SeqCst, SeqCst, |state| may_pass(state).then_some(state + 1))
+            .ok()
+            .map(|_| Pass(self))
     }
 
-    /// Lets a request in. It comes with a copy if the next daemon can take it over. `is_ours` says whether one of the daemon's
-    /// threads has made it.
-    pub(crate) async fn enter(&self, request: Option<&Unanswered>, is_ours: impl Fn() -> bool) -> Pass<'_> {
+    /// Lets a request in. It comes with a copy if the next daemon can take it over. `is_ours` says
+    /// whether one of the daemon's threads has made it.
+    pub(crate) async fn enter(
+        &self,
+        request: Option<&Unanswered>,
+        is_ours: impl Fn() -> bool,
+    ) -> Pass<'_> {
         let (barriers, mut listed) = (REPLAYING | CLOSING | request.map_or(0, |_| SIFTING), None);
         loop {
             let opened = self.opened.notified();
@@ -119,7 +130,11 @@ impl Quiescer {
     }
 
     /// Lets the quiescer shut during a wait that has no limit. The caller must have a pass.
-    pub(crate) async fn wait_outside<T>(&self, request: &Unanswered, wait: impl Future<Output = T>) -> T {
+    pub(crate) async fn wait_outside<T>(
+        &self,
+        request: &Unanswered,
+        wait: impl Future<Output = T>,
+    ) -> T {
         let _listed = self.list(Some(request));
         self.state.fetch_sub(1, SeqCst);
         let outside = Outside(self);
@@ -129,13 +144,21 @@ impl Quiescer {
         result
     }
 
-    /// Tries to shut the quiescer so that [`Quiescer::unanswered`] has a result. An attempt fails if the running requests need
-    /// further ones. `wake` starts a waker for the readers, whose failure ends all attempts. A caller that stops waiting must
-    /// open the quiescer.
-    pub(crate) async fn shut_unread(&self, attempts: usize, wake: impl Fn() -> io::Result<JoinHandle<io::Result<()>>>) -> bool {
-        for polls in [20, 40, 80, 160, 320, 640, 1280].into_iter().cycle().take(attempts) {
-            // A request for attributes needs probes if another node has changed its file. Beside a busy writer, one of them would
-            // always be running.
+    /// Tries to shut the quiescer so that [`Quiescer::unanswered`] has a result. An attempt fails
+    /// if the running requests need further ones. `wake` starts a waker for the readers, whose
+    /// failure ends all attempts. A caller that stops waiting must open the quiescer.
+    pub(crate) async fn shut_unread(
+        &self,
+        attempts: usize,
+        wake: impl Fn() -> io::Result<JoinHandle<io::Result<()>>>,
+    ) -> bool {
+        for polls in [20, 40, 80, 160, 320, 640, 1280]
+            .into_iter()
+            .cycle()
+            .take(attempts)
+        {
+            // A request for attributes needs probes if another node has changed its file. Beside a
+            // busy writer, one of them would always be running.
             self.state.fetch_or(SIFTING, SeqCst);
             for _ in (0..polls).take_while(|_| self.state.load(SeqCst) != SIFTING) {
                 tokio::time::sleep(POLL).await;
@@ -145,7 +168,9 @@ impl Quiescer {
             self.readers.ask_to_rest();
             let Ok(waker) = wake() else { break };
             for _ in 0..polls {
-                if self.readers.all_rest() && self.state.compare_exchange(0, SHUT, SeqCst, SeqCst).is_ok() {
+                if self.readers.all_rest()
+                    && self.state.compare_exchange(0, SHUT, SeqCst, SeqCst).is_ok()
+                {
                     return true;
                 }
                 tokio::time::sleep(POLL).await;
@@ -168,7 +193,11 @@ impl Quiescer {
         for polls in (20..).step_by(20) {
             self.state.fetch_or(CLOSING, SeqCst);
             for _ in 0..polls {
-                if self.state.compare_exchange(CLOSING, SHUT, SeqCst, SeqCst).is_ok() {
+                if self
+                    .state
+                    .compare_exchange(CLOSING, SHUT, SeqCst, SeqCst)
+                    .is_ok()
+                {
                     return;
                 }
                 tokio::time::sleep(POLL).await;
@@ -201,12 +230,15 @@ mod tests {
     use super::*;
 
     async fn ends(work: impl Future) -> bool {
-        tokio::time::timeout(Duration::from_secs(1), work).await.is_ok()
+        tokio::time::timeout(Duration::from_secs(1), work)
+            .await
+            .is_ok()
     }
 
     #[tokio::test(start_paused = true)]
     async fn resting_readers_leave_requests_in_the_queue() {
-        let (quiescer, (kernel, queue)) = (Arc::new(Quiescer::default()), std::sync::mpsc::channel());
+        let (quiescer, (kernel, queue)) =
+            (Arc::new(Quiescer::default()), std::sync::mpsc::channel());
         quiescer.readers.set_count(1);
         let reader = std::thread::spawn({
             let quiescer = quiescer.clone();
@@ -233,7 +265,10 @@ mod tests {
         std::thread::sleep(Duration::from_millis(20));
         quiescer.open();
         drop(kernel);
-        assert!(reader.join().unwrap(), "no request has met the shut quiescer");
+        assert!(
+            reader.join().unwrap(),
+            "no request has met the shut quiescer"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -252,8 +287,10 @@ mod tests {
     async fn the_quiescer_lists_all_requests_or_none() {
         let (quiescer, request) = (Quiescer::default(), Unanswered::nothing());
         quiescer.shut().await;
-        let (mut copied, mut other) =
-            (Box::pin(quiescer.enter(Some(&request), || false)), Box::pin(quiescer.enter(None, || false)));
+        let (mut copied, mut other) = (
+            Box::pin(quiescer.enter(Some(&request), || false)),
+            Box::pin(quiescer.enter(None, || false)),
+        );
         assert!(!ends(&mut copied).await);
         assert_eq!(quiescer.unanswered(), Some(vec![request]));
         assert!(!ends(&mut other).await && quiescer.unanswered().is_none());
@@ -261,14 +298,23 @@ mod tests {
         assert!(ends(copied).await && ends(other).await);
         assert_eq!(quiescer.unanswered(), Some(Vec::new()));
         quiescer.readers.set_count(1);
-        assert_eq!(quiescer.unanswered(), None, "a reader may take another request");
+        assert_eq!(
+            quiescer.unanswered(),
+            None,
+            "a reader may take another request"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_replay_outlasts_a_failed_restart() {
         let quiescer = Quiescer::default();
         quiescer.begin_replay();
-        assert!(!ends(quiescer.shut()).await && !quiescer.shut_unread(1, || Ok(std::thread::spawn(|| Ok(())))).await);
+        assert!(
+            !ends(quiescer.shut()).await
+                && !quiescer
+                    .shut_unread(1, || Ok(std::thread::spawn(|| Ok(()))))
+                    .await
+        );
         let mut waiting = Box::pin(quiescer.enter(None, || false));
         assert!(!ends(&mut waiting).await);
         quiescer.end_replay();

@@ -1,10 +1,11 @@
 //! Stops the threads that read a mount's requests, before another process takes the mount over.
 //!
-//! A request that stays in the kernel's queue needs no `FUSE_NOTIFY_RESEND`, which Linux lacks before 6.9, and which can race with
-//! signals in the kernel. `fuser` cannot stop its threads. So each of them rests after its next request, and a *waker* makes requests
-//! for the idle ones.
+//! A request that stays in the kernel's queue needs no `FUSE_NOTIFY_RESEND`, which Linux lacks
+//! before 6.9, and which can race with signals in the kernel. `fuser` cannot stop its threads. So
+//! each of them rests after its next request, and a *waker* makes requests for the idle ones.
 //!
-//! Invariant: no request of a waker waits at a shut quiescer. The process could neither end nor replace its program then.
+//! Invariant: no request of a waker waits at a shut quiescer. The process could neither end nor
+//! replace its program then.
 
 use crate::kernel::own_fds::use_own_fds;
 use linux::Device;
@@ -35,7 +36,8 @@ impl Readers {
         if self.must_rest.load(SeqCst) {
             let mut resting = self.resting.lock();
             *resting += 1;
-            self.resumed.wait_while(&mut resting, |_| self.must_rest.load(SeqCst));
+            self.resumed
+                .wait_while(&mut resting, |_| self.must_rest.load(SeqCst));
             *resting -= 1;
         }
     }
@@ -54,8 +56,8 @@ impl Readers {
         self.resumed.notify_all();
     }
 
-    /// Starts a waker for the mount on a directory. It ends when all readers rest or resume, and its last request has a reply.
-    /// It fails if the directory does not lead to the mount.
+    /// Starts a waker for the mount on a directory. It ends when all readers rest or resume, and
+    /// its last request has a reply. It fails if the directory does not lead to the mount.
     pub(crate) fn wake(
         self: &Arc<Self>,
         fuse: RawFd,
@@ -63,18 +65,21 @@ impl Readers {
         directory: PathBuf,
     ) -> io::Result<JoinHandle<io::Result<()>>> {
         let readers = self.clone();
-        std::thread::Builder::new().name("pulsar-wake".to_owned()).spawn(move || {
-            let _own = use_own_fds(fuse)?;
-            let root = open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-            let ask = |how: AtFlags| statx(&root, "", AtFlags::EMPTY_PATH | how, StatxFlags::MTIME);
-            let found = ask(AtFlags::STATX_DONT_SYNC)?;
-            if Device(found.stx_dev_major, found.stx_dev_minor) != device {
-                return Err(io::ErrorKind::NotFound.into());
-            }
-            while readers.must_rest.load(SeqCst) && !readers.all_rest() {
-                ask(AtFlags::STATX_FORCE_SYNC)?;
-            }
-            Ok(())
-        })
+        std::thread::Builder::new()
+            .name("pulsar-wake".to_owned())
+            .spawn(move || {
+                let _own = use_own_fds(fuse)?;
+                let root = open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+                let ask =
+                    |how: AtFlags| statx(&root, "", AtFlags::EMPTY_PATH | how, StatxFlags::MTIME);
+                let found = ask(AtFlags::STATX_DONT_SYNC)?;
+                if Device(found.stx_dev_major, found.stx_dev_minor) != device {
+                    return Err(io::ErrorKind::NotFound.into());
+                }
+                while readers.must_rest.load(SeqCst) && !readers.all_rest() {
+                    ask(AtFlags::STATX_FORCE_SYNC)?;
+                }
+                Ok(())
+            })
     }
 }

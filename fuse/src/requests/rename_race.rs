@@ -1,30 +1,35 @@
 //! Corrects renames that the kernel would wrongly report as done.
 //!
-//! For `rename(a, b)` the kernel looks up `a`, then `b`. If both lead to the same inode, they are two names of one file, and the
-//! kernel returns success without asking us. But another node may have moved `a` to `b` in between, or while the kernel had `a`
-//! cached. Then `a` is gone, and success is wrong. (If both exchange the names, only one exchange has happened.)
+//! For `rename(a, b)` the kernel looks up `a`, then `b`. If both lead to the same inode, they are
+//! two names of one file, and the kernel returns success without asking us. But another node may
+//! have moved `a` to `b` in between, or while the kernel had `a` cached. Then `a` is gone, and
+//! success is wrong. (If both exchange the names, only one exchange has happened.)
 //!
-//! So look-ups by threads in such a call get special care. If a look-up finds an inode that the kernel has just got under another
-//! name, the reply is `ESTALE`. The kernel then restarts the call, and looks up every name without its cache.
+//! So look-ups by threads in such a call get special care. If a look-up finds an inode that the
+//! kernel has just got under another name, the reply is `ESTALE`. The kernel then restarts the
+//! call, and looks up every name without its cache.
 //!
-//! In this retry the kernel looks up the first name just before the second. If both lead to one inode again, other nodes are moving
-//! it back and forth. Then the second name is looked up again until the moves stop, for a limited time. Nothing else gets `ESTALE`,
-//! because the kernel restarts a call only once.
+//! In this retry the kernel looks up the first name just before the second. If both lead to one
+//! inode again, other nodes are moving it back and forth. Then the second name is looked up again
+//! until the moves stop, for a limited time. Nothing else gets `ESTALE`, because the kernel
+//! restarts a call only once.
 //!
-//! On the first try the kernel looks a name up twice in a row, if it had something else cached there. The retry looks different:
-//! it asks for the directory's attributes first, because they have no lifetime meanwhile.
+//! On the first try the kernel looks a name up twice in a row, if it had something else cached
+//! there. The retry looks different: it asks for the directory's attributes first, because they
+//! have no lifetime meanwhile.
 //!
 //! Invariants:
-//! - When this node renames an inode, the new name is recorded here as in the kernel. So renaming a file again and again causes
-//!   no `ESTALE`.
+//! - When this node renames an inode, the new name is recorded here as in the kernel. So renaming a
+//!   file again and again causes no `ESTALE`.
 //! - The list of threads is bounded, in number and in time.
 //!
 //! Excludes:
 //! - Inodes with several names: `a` and `b` may be two of them.
-//! - Directories that have moved to another parent. The kernel does not mistake those for two names of one inode, and a path may
-//!   lead through several.
+//! - Directories that have moved to another parent. The kernel does not mistake those for two names
+//!   of one inode, and a path may lead through several.
 //! - Threads that cannot be seen from here (`syscall`). They get normal replies.
-//! - The names in the call itself. They are in the process's memory, and a process could make the reader wait.
+//! - The names in the call itself. They are in the process's memory, and a process could make the
+//!   reader wait.
 
 use super::context::Context;
 use super::peer::Peer;
@@ -45,7 +50,8 @@ const MARK_LASTS: Duration = Duration::from_secs(5);
 const IN_A_ROW_MAX: u32 = 2;
 /// Maximum depth to which the daemon evicts a moved directory's tree from the kernel.
 const LEVELS_MAX: usize = 16;
-/// Maximum number of retries while a second name still leads to the same inode, and the pause between them.
+/// Maximum number of retries while a second name still leads to the same inode, and the pause
+/// between them.
 const AGAIN_MAX: u32 = 50;
 const AGAIN: Duration = Duration::from_millis(1);
 
@@ -58,7 +64,8 @@ struct Mark {
     /// The name whose look-up has got `ESTALE`.
     refused: Found,
     stage: Stage,
-    /// The last two names that the retry has looked up, with their inodes. The kernel may ask for each twice, and get two inodes.
+    /// The last two names that the retry has looked up, with their inodes. The kernel may ask for
+    /// each twice, and get two inodes.
     previous: [Option<(Found, u64)>; 2],
 }
 
@@ -109,7 +116,14 @@ impl Renames {
         if marks.len() == MARKS_MAX {
             marks.pop_front();
         }
-        marks.push_back(Mark { thread, at: Instant::now(), directory, refused, stage: Stage::First(1), previous: [None; 2] });
+        marks.push_back(Mark {
+            thread,
+            at: Instant::now(),
+            directory,
+            refused,
+            stage: Stage::First(1),
+            previous: [None; 2],
+        });
         self.count.store(marks.len(), Ordering::SeqCst);
     }
 
@@ -146,10 +160,18 @@ impl Renames {
                 (_, false) => Stage::Retry,
             };
             let [before, last] = mark.previous;
-            let other = if last.is_some_and(|(name, _)| name == found) { before } else { last };
+            let other = if last.is_some_and(|(name, _)| name == found) {
+                before
+            } else {
+                last
+            };
             mark.previous = [other, Some((found, node))];
             let is_second_name = other.is_some_and(|(_, of)| of == node);
-            Some(if is_second_name { Reply::Other } else { Reply::Inode })
+            Some(if is_second_name {
+                Reply::Other
+            } else {
+                Reply::Inode
+            })
         })
     }
 }
@@ -164,15 +186,34 @@ impl Context {
         result: Result<Attributes, FsError>,
     ) -> Result<Attributes, FsError> {
         let attributes = result.inspect_err(|_| self.renames.end(thread))?;
-        let (found, node) = (Found::new(directory.0, name), self.identity.node(attributes.ino));
+        let (found, node) = (
+            Found::new(directory.0, name),
+            self.identity.node(attributes.ino),
+        );
         let is_directory = attributes.kind == FileKind::Directory;
         let is_confusing = |cached: Found| {
-            let has_one_name = if is_directory { cached.is_beside(&found) } else { attributes.nlink <= 1 };
-            cached != found && has_one_name && self.cache.generation(node) == Some(attributes.generation)
+            let has_one_name = if is_directory {
+                cached.is_beside(&found)
+            } else {
+                attributes.nlink <= 1
+            };
+            cached != found
+                && has_one_name
+                && self.cache.generation(node) == Some(attributes.generation)
         };
-        // Another thread may have found the new name, while this one still has the old one from the cache.
-        let cached = self.cache.names().other(node, (directory.0, name)).map(|(within, other)| Found::new(within, &other));
-        let is_confused = self.cache.name_of(node).into_iter().chain(cached).any(is_confusing);
+        // Another thread may have found the new name, while this one still has the old one from the
+        // cache.
+        let cached = self
+            .cache
+            .names()
+            .other(node, (directory.0, name))
+            .map(|(within, other)| Found::new(within, &other));
+        let is_confused = self
+            .cache
+            .name_of(node)
+            .into_iter()
+            .chain(cached)
+            .any(is_confusing);
         match self.renames.looked_up(thread, found, node) {
             None if is_confused && Thread(thread).renames().await => {
                 self.renames.restart(thread, directory, found);
@@ -188,7 +229,12 @@ impl Context {
     }
 
     /// Looks up a name until it no longer leads to an inode.
-    async fn find_other(&self, directory: INodeNo, name: &[u8], ino: Ino) -> Result<Attributes, FsError> {
+    async fn find_other(
+        &self,
+        directory: INodeNo,
+        name: &[u8],
+        ino: Ino,
+    ) -> Result<Attributes, FsError> {
         for _ in 0..AGAIN_MAX {
             tokio::time::sleep(AGAIN).await;
             let result = self.fs.lookup(self.ino(directory), name).await;
@@ -199,10 +245,11 @@ impl Context {
         Err(FsError::Stale)
     }
 
-    /// Call this before the kernel gets an inode at this place. The kernel can have a directory in one place only. If another
-    /// node has moved the directory, the kernel moves its own entry, and needs the lock of the old parent for that. It does not
-    /// wait for this lock. So while any thread creates or removes a name in the old parent, the look-up would fail with `ESTALE`.
-    /// If no program uses the directory, this makes the kernel forget it first.
+    /// Call this before the kernel gets an inode at this place. The kernel can have a directory in
+    /// one place only. If another node has moved the directory, the kernel moves its own entry, and
+    /// needs the lock of the old parent for that. It does not wait for this lock. So while any
+    /// thread creates or removes a name in the old parent, the look-up would fail with `ESTALE`. If
+    /// no program uses the directory, this makes the kernel forget it first.
     pub(crate) async fn make_way(&self, found: &Attributes, directory: INodeNo, name: &[u8]) {
         let node = self.identity.node(found.ino);
         let is_moved = |cache: Found| !cache.is_beside(&Found::new(directory.0, name));
@@ -213,16 +260,23 @@ impl Context {
         if !device.forget_unused(&[node]) {
             return;
         }
-        // The kernel keeps a directory while it has anything in it. So it must forget the lowest level first.
+        // The kernel keeps a directory while it has anything in it. So it must forget the lowest
+        // level first.
         let cache = self.cache.clone();
         let forgotten = self.runtime.spawn_blocking(move || {
             let mut levels = vec![vec![node]];
-            while let Some(next) = levels.last().map(|level| cache.found_in(level)).filter(|next| !next.is_empty())
+            while let Some(next) = levels
+                .last()
+                .map(|level| cache.found_in(level))
+                .filter(|next| !next.is_empty())
                 && levels.len() < LEVELS_MAX
             {
                 levels.push(next);
             }
-            levels.iter().rev().for_each(|level| _ = device.forget_unused(level));
+            levels
+                .iter()
+                .rev()
+                .for_each(|level| _ = device.forget_unused(level));
         });
         let _ = forgotten.await;
     }
@@ -236,19 +290,33 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_repeated_rename_lookup_is_exact() {
-        let (a, b, dir) = (Found::new(1, b"a"), Found::new(1, b"b"), Found::new(3, b"dir"));
+        let (a, b, dir) = (
+            Found::new(1, b"a"),
+            Found::new(1, b"b"),
+            Found::new(3, b"dir"),
+        );
         let renames = Renames::default();
         let looked_up = |found, node| renames.looked_up(7, found, node);
         // The name is looked up twice in a row. Then the first name leads to something else.
         renames.restart(7, HERE, b);
         assert_eq!(looked_up(b, 9), Some(Reply::Restart));
-        assert_eq!([looked_up(dir, 5), looked_up(a, 8), looked_up(b, 9)], [Some(Reply::Inode); 3]);
+        assert_eq!(
+            [looked_up(dir, 5), looked_up(a, 8), looked_up(b, 9)],
+            [Some(Reply::Inode); 3]
+        );
         assert!(renames.watch(1) && !renames.watch(3));
         renames.walked(7);
-        assert_eq!((looked_up(b, 9), renames.watch(1)), (None, false), "that call has ended");
+        assert_eq!(
+            (looked_up(b, 9), renames.watch(1)),
+            (None, false),
+            "that call has ended"
+        );
         // Both names lead to one inode again.
         renames.restart(7, HERE, b);
-        assert_eq!([looked_up(a, 9), looked_up(b, 9)], [Some(Reply::Inode), Some(Reply::Other)]);
+        assert_eq!(
+            [looked_up(a, 9), looked_up(b, 9)],
+            [Some(Reply::Inode), Some(Reply::Other)]
+        );
         // Other threads, and marks that have expired.
         assert_eq!(renames.looked_up(8, b, 9), None);
         tokio::time::advance(MARK_LASTS).await;
@@ -263,7 +331,10 @@ mod tests {
         renames.restart(7, HERE, b);
         renames.walked(7);
         let replies = [(a, 8), (b, 9), (b, 8)].map(|(name, node)| renames.looked_up(7, name, node));
-        assert_eq!(replies, [Reply::Inode, Reply::Inode, Reply::Other].map(Some));
+        assert_eq!(
+            replies,
+            [Reply::Inode, Reply::Inode, Reply::Other].map(Some)
+        );
     }
 
     #[test]
@@ -274,7 +345,10 @@ mod tests {
             renames.restart(7, HERE, refused);
             renames.walked(7);
             // Another node has replaced the target since.
-            assert_eq!([renames.looked_up(7, a, 8), renames.looked_up(7, b, 10)], [Some(Reply::Inode); 2]);
+            assert_eq!(
+                [renames.looked_up(7, a, 8), renames.looked_up(7, b, 10)],
+                [Some(Reply::Inode); 2]
+            );
         }
     }
 }

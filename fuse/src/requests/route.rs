@@ -6,10 +6,11 @@
 
 use super::fuse::Fuse;
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags, KernelConfig, LockOwner,
-    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
-    TimeOrNow, WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo,
+    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
+    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    StatxMask, TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::io;
@@ -19,7 +20,8 @@ use std::time::SystemTime;
 /// A mount as `fuser` sees it.
 pub(crate) struct Router(pub(crate) Fuse);
 
-/// Each row has a request. It may add its inodes, and the answer if one of them belongs to a snapshot.
+/// Each row has a request. It may add its inodes, and the answer if one of them belongs to a
+/// snapshot.
 macro_rules! route {
     ($fuse:ident, $request:ident: $($name:ident($($arg:ident: $type:ty),*) $(for $($node:ident),+ => $past:expr)?;)*) => {$(
         fn $name(&self, $request: &Request, $($arg: $type),*) {

@@ -9,8 +9,8 @@ use nix::libc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Translates inode numbers. The kernel and programs use those of the file system, except for the root. Its `st_ino` is 1, and so is
-/// its number in requests unless the mount has a hidden root.
+/// Translates inode numbers. The kernel and programs use those of the file system, except for the
+/// root. Its `st_ino` is 1, and so is its number in requests unless the mount has a hidden root.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     root: Ino,
@@ -22,9 +22,14 @@ impl Identity {
         Identity { root, hidden }
     }
 
-    /// The kernel's number of the file system's root. The kernel has it with generation 0, and keeps it as long as the mount.
+    /// The kernel's number of the file system's root. The kernel has it with generation 0, and
+    /// keeps it as long as the mount.
     pub(crate) fn root_node(&self) -> INodeNo {
-        if self.hidden.is_some() { INodeNo(self.root.0) } else { INodeNo::ROOT }
+        if self.hidden.is_some() {
+            INodeNo(self.root.0)
+        } else {
+            INodeNo::ROOT
+        }
     }
 
     pub(crate) fn is_root(&self, node: INodeNo) -> bool {
@@ -38,19 +43,40 @@ impl Identity {
 
     /// Converts the file system's inode number to the kernel's.
     pub(crate) fn node(&self, ino: Ino) -> u64 {
-        if ino == self.root { self.root_node().0 } else { ino.0 }
+        if ino == self.root {
+            self.root_node().0
+        } else {
+            ino.0
+        }
     }
 
     /// The number that programs see, in `st_ino` and in listings.
     pub(crate) fn shown(&self, ino: Ino) -> INodeNo {
-        if ino == self.root { INodeNo::ROOT } else { INodeNo(ino.0) }
+        if ino == self.root {
+            INodeNo::ROOT
+        } else {
+            INodeNo(ino.0)
+        }
     }
 
-    /// The attributes for a reply to LOOKUP, and their lifetime. `fuser` sends one number as both the kernel's and `st_ino`. Where
-    /// these differ, the kernel must ask again before it shows the attributes.
-    pub(crate) fn entry(&self, shown: FileAttr, ino: Ino, lifetime: Duration) -> (FileAttr, Duration) {
+    /// The attributes for a reply to LOOKUP, and their lifetime. `fuser` sends one number as both
+    /// the kernel's and `st_ino`. Where these differ, the kernel must ask again before it shows the
+    /// attributes.
+    pub(crate) fn entry(
+        &self,
+        shown: FileAttr,
+        ino: Ino,
+        lifetime: Duration,
+    ) -> (FileAttr, Duration) {
         let ino = INodeNo(self.node(ino));
-        (FileAttr { ino, ..shown }, if ino == shown.ino { lifetime } else { Duration::ZERO })
+        (
+            FileAttr { ino, ..shown },
+            if ino == shown.ino {
+                lifetime
+            } else {
+                Duration::ZERO
+            },
+        )
     }
 
     pub(crate) fn attributes(&self, a: &Attributes) -> FileAttr {
@@ -75,7 +101,10 @@ impl Identity {
 
     /// Attributes that no inode can have. The kernel marks an inode as bad when it gets them.
     pub(crate) fn impossible(&self, node: INodeNo) -> FileAttr {
-        FileAttr { size: u64::MAX, ..self.unknown(Ino(node.0), FileKind::File) }
+        FileAttr {
+            size: u64::MAX,
+            ..self.unknown(Ino(node.0), FileKind::File)
+        }
     }
 
     /// Attributes of an inode that cannot be read: only its number and type.
@@ -105,7 +134,11 @@ pub(crate) fn seek(offset: i64, whence: i32) -> Result<(u64, Seek), FsError> {
     let what = match whence {
         libc::SEEK_DATA => Seek::Data,
         libc::SEEK_HOLE => Seek::Hole,
-        _ => return Err(FsError::Invalid("the kernel seeks to other places by itself")),
+        _ => {
+            return Err(FsError::Invalid(
+                "the kernel seeks to other places by itself",
+            ));
+        }
     };
     Ok((u64::try_from(offset).map_err(|_| FsError::NoAddress)?, what))
 }
@@ -122,24 +155,45 @@ pub(crate) fn errno(error: &FsError) -> Errno {
 pub(crate) fn another_time(time: Time) -> Time {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let more = COUNT.fetch_add(1, Ordering::Relaxed) % 1_000_000 + 1;
-    Time { nanos: (time.nanos + more) % 1_000_000_000, ..time }
+    Time {
+        nanos: (time.nanos + more) % 1_000_000_000,
+        ..time
+    }
 }
 
 fn system_time(time: Time) -> SystemTime {
     let whole = Duration::from_secs(time.seconds.unsigned_abs());
-    let second = if time.seconds < 0 { UNIX_EPOCH.checked_sub(whole) } else { UNIX_EPOCH.checked_add(whole) };
-    second.and_then(|s| s.checked_add(Duration::from_nanos(time.nanos.into()))).unwrap_or(UNIX_EPOCH)
+    let second = if time.seconds < 0 {
+        UNIX_EPOCH.checked_sub(whole)
+    } else {
+        UNIX_EPOCH.checked_add(whole)
+    };
+    second
+        .and_then(|s| s.checked_add(Duration::from_nanos(time.nanos.into())))
+        .unwrap_or(UNIX_EPOCH)
 }
 
 pub(crate) fn set_time(time: TimeOrNow) -> SetTime {
     match time {
         TimeOrNow::Now => SetTime::Now,
         TimeOrNow::SpecificTime(time) => SetTime::To(match time.duration_since(UNIX_EPOCH) {
-            Ok(since) => Time { seconds: since.as_secs() as i64, nanos: since.subsec_nanos() },
+            Ok(since) => Time {
+                seconds: since.as_secs() as i64,
+                nanos: since.subsec_nanos(),
+            },
             // The nanoseconds of a time always count forward from its second.
-            Err(before) => match (before.duration().as_secs() as i64, before.duration().subsec_nanos()) {
-                (seconds, 0) => Time { seconds: -seconds, nanos: 0 },
-                (seconds, nanos) => Time { seconds: -seconds - 1, nanos: 1_000_000_000 - nanos },
+            Err(before) => match (
+                before.duration().as_secs() as i64,
+                before.duration().subsec_nanos(),
+            ) {
+                (seconds, 0) => Time {
+                    seconds: -seconds,
+                    nanos: 0,
+                },
+                (seconds, nanos) => Time {
+                    seconds: -seconds - 1,
+                    nanos: 1_000_000_000 - nanos,
+                },
             },
         }),
     }
@@ -176,7 +230,10 @@ pub(crate) fn rename_flags(flags: fuser::RenameFlags) -> Option<fs::RenameFlags>
         fuser::RenameFlags::RENAME_NOREPLACE => Some(fs::RenameFlags::NoReplace),
         fuser::RenameFlags::RENAME_EXCHANGE => Some(fs::RenameFlags::Exchange),
         fuser::RenameFlags::RENAME_WHITEOUT => Some(fs::RenameFlags::Whiteout),
-        flags if flags == fuser::RenameFlags::RENAME_WHITEOUT | fuser::RenameFlags::RENAME_NOREPLACE => {
+        flags
+            if flags
+                == fuser::RenameFlags::RENAME_WHITEOUT | fuser::RenameFlags::RENAME_NOREPLACE =>
+        {
             Some(fs::RenameFlags::WhiteoutNoReplace)
         }
         flags => flags.is_empty().then_some(fs::RenameFlags::Replace),
@@ -196,19 +253,24 @@ pub(crate) fn is_file(attributes: &Attributes) -> bool {
     attributes.kind == FileKind::File
 }
 
-/// How many bytes the daemon copies if programs may be storing into the target's pages. After the reply the kernel drops the
-/// pages that it considers copied, including any stores next to the copied bytes. So it copies only whole blocks that fill
-/// whole pages.
+/// How many bytes the daemon copies if programs may be storing into the target's pages. After the
+/// reply the kernel drops the pages that it considers copied, including any stores next to the
+/// copied bytes. So it copies only whole blocks that fill whole pages.
 pub(crate) fn whole_blocks(offset: u64, length: u64) -> u64 {
     whole_pages(offset, length, linux::page_bytes())
 }
 
 fn whole_pages(offset: u64, length: u64, page: u64) -> u64 {
     let block = page.max(BLOCK_SIZE as u64);
-    if offset.is_multiple_of(block) { length / block * block } else { 0 }
+    if offset.is_multiple_of(block) {
+        length / block * block
+    } else {
+        0
+    }
 }
 
-/// The operation behind a mode of `fallocate`, and whether the file keeps its size; `None` for unsupported modes.
+/// The operation behind a mode of `fallocate`, and whether the file keeps its size; `None` for
+/// unsupported modes.
 pub(crate) fn allocation(mode: i32) -> Option<(Allocate, bool)> {
     use libc::{FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE};
     let keep = mode & FALLOC_FL_KEEP_SIZE != 0;
@@ -226,16 +288,28 @@ mod tests {
 
     #[test]
     fn copies_fill_whole_pages_of_any_size() {
-        let copied = |page| [(4096, 70_000), (65_536, 70_000), (65_536, 9000)].map(|(at, length)| whole_pages(at, length, page));
+        let copied = |page| {
+            [(4096, 70_000), (65_536, 70_000), (65_536, 9000)]
+                .map(|(at, length)| whole_pages(at, length, page))
+        };
         assert_eq!(copied(4096), [69_632, 69_632, 8192]);
         assert_eq!(copied(65_536), [0, 65_536, 0]);
     }
 
     #[test]
     fn times_before_1970_are_exact() {
-        for (seconds, nanos) in [(-6, 300_000_000), (-1, 750_000_000), (-5, 0), (0, 0), (7, 1)] {
+        for (seconds, nanos) in [
+            (-6, 300_000_000),
+            (-1, 750_000_000),
+            (-5, 0),
+            (0, 0),
+            (7, 1),
+        ] {
             let time = Time { seconds, nanos };
-            assert_eq!(set_time(TimeOrNow::SpecificTime(system_time(time))), SetTime::To(time));
+            assert_eq!(
+                set_time(TimeOrNow::SpecificTime(system_time(time))),
+                SetTime::To(time)
+            );
         }
     }
 }

@@ -1,13 +1,14 @@
 //! Answers path-based calls that lose a race: another node has removed their target.
 //!
-//! The first reply is `ESTALE`. The kernel then restarts the call, and looks up every name without its cache. It does so only
-//! once. If the call is too late again, it gets `ENOENT`, as on a local file system. No program expects `ESTALE`.
-//! A lookup in a removed directory gets `ENOENT` at once.
+//! The first reply is `ESTALE`. The kernel then restarts the call, and looks up every name without
+//! its cache. It does so only once. If the call is too late again, it gets `ENOENT`, as on a local
+//! file system. No program expects `ESTALE`. A lookup in a removed directory gets `ENOENT` at once.
 //!
-//! A thread's next call can be mistaken for the retry. `ENOENT` is still correct: the name was missing at some moment
-//! during that call.
+//! A thread's next call can be mistaken for the retry. `ENOENT` is still correct: the name was
+//! missing at some moment during that call.
 //!
-//! Excludes: operations on open files, calls by file handle, and threads of the kernel. They get `ESTALE` each time.
+//! Excludes: operations on open files, calls by file handle, and threads of the kernel. They get
+//! `ESTALE` each time.
 
 use super::context::Context;
 use crate::caller::{Actor, Thread};
@@ -19,9 +20,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the daemon tracks a thread with a restarted call. It must track them all, because no call survives a second `ESTALE`.
+/// How long the daemon tracks a thread with a restarted call. It must track them all, because no
+/// call survives a second `ESTALE`.
 const RETRY_LASTS: Duration = Duration::from_secs(5);
-/// Maximum attempts of a restarted call to create a file that other nodes keep creating and removing, and the pause between them.
+/// Maximum attempts of a restarted call to create a file that other nodes keep creating and
+/// removing, and the pause between them.
 const TRIES_MAX: u32 = 50;
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -35,12 +38,14 @@ impl Vanished {
     /// Maps the error of an operation on a name to the error that its thread gets.
     pub(crate) fn error(&self, thread: u32, error: FsError) -> FsError {
         // NFS clients of the kernel's file server rely on ESTALE.
-        let is_over = error == FsError::Stale && self.is_second(thread) && !Thread(thread).is_kernel();
+        let is_over =
+            error == FsError::Stale && self.is_second(thread) && !Thread(thread).is_kernel();
         if is_over { FsError::NotFound } else { error }
     }
 
-    /// Notes the error of a request about one inode. The kernel sends these for each path component, and restarts the call after
-    /// `ESTALE`. During that retry the daemon keeps the inodes alive (`Context::find`).
+    /// Notes the error of a request about one inode. The kernel sends these for each path
+    /// component, and restarts the call after `ESTALE`. During that retry the daemon keeps the
+    /// inodes alive (`Context::find`).
     pub(crate) fn note(&self, thread: u32, error: FsError) -> FsError {
         if error == FsError::Stale {
             self.forget(thread);
@@ -56,7 +61,10 @@ impl Vanished {
 
     /// Whether the thread must have restarted its call.
     fn is_restarted(&self, thread: u32) -> bool {
-        self.threads.lock().iter().any(|(other, at)| *other == thread && at.elapsed() < RETRY_LASTS)
+        self.threads
+            .lock()
+            .iter()
+            .any(|(other, at)| *other == thread && at.elapsed() < RETRY_LASTS)
     }
 
     /// The thread is about to get `ESTALE`. Returns whether it had one before in this call.
@@ -67,8 +75,8 @@ impl Vanished {
         }
         let mut threads = self.threads.lock();
         threads.retain(|(_, at)| at.elapsed() < RETRY_LASTS);
-        // The kernel does not restart the call for each error: it may look up a name twice in one attempt. So the thread stays in
-        // the list.
+        // The kernel does not restart the call for each error: it may look up a name twice in one
+        // attempt. So the thread stays in the list.
         if threads.iter().any(|(other, _)| *other == thread) {
             return true;
         }
@@ -84,19 +92,30 @@ impl Context {
         thread: u32,
         operation: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
-        let result = operation.await.map_err(|error| self.vanished.error(thread, error));
+        let result = operation
+            .await
+            .map_err(|error| self.vanished.error(thread, error));
         if result.is_ok() {
             self.vanished.forget(thread);
         }
         result
     }
 
-    /// Looks up a name. In a restarted call, the inode that is found exists until the call has used it.
-    pub(crate) async fn find(&self, thread: u32, dir: Ino, name: &[u8]) -> Result<Attributes, FsError> {
+    /// Looks up a name. In a restarted call, the inode that is found exists until the call has used
+    /// it.
+    pub(crate) async fn find(
+        &self,
+        thread: u32,
+        dir: Ino,
+        name: &[u8],
+    ) -> Result<Attributes, FsError> {
         loop {
             let found = match self.fs.lookup(dir, name).await {
-                // A removed directory is empty. The kernel would not restart `mkdir` or `link` after `ESTALE` for the new name.
-                Err(FsError::Stale) if !Thread(thread).is_kernel() => return Err(FsError::NotFound),
+                // A removed directory is empty. The kernel would not restart `mkdir` or `link`
+                // after `ESTALE` for the new name.
+                Err(FsError::Stale) if !Thread(thread).is_kernel() => {
+                    return Err(FsError::NotFound);
+                }
                 found => found?,
             };
             if !self.vanished.is_restarted(thread) {
@@ -109,15 +128,30 @@ impl Context {
         }
     }
 
-    /// Opens a file that a call has found. In the retry it still exists (`find`). So only a call that refers to a file by its
-    /// handle gets a second `ESTALE`. File servers rely on that.
-    pub(crate) async fn open_found(&self, thread: u32, actor: &Actor, ino: Ino, flags: OpenFlags) -> Result<Attributes, FsError> {
+    /// Opens a file that a call has found. In the retry it still exists (`find`). So only a call
+    /// that refers to a file by its handle gets a second `ESTALE`. File servers rely on that.
+    pub(crate) async fn open_found(
+        &self,
+        thread: u32,
+        actor: &Actor,
+        ino: Ino,
+        flags: OpenFlags,
+    ) -> Result<Attributes, FsError> {
         if flags.write {
             self.fs.require_writable(Some(actor.process))?;
         }
-        let opened = self.fs.open(ino, flags).await.map_err(|error| self.vanished.note(thread, error))?;
+        let opened = self
+            .fs
+            .open(ino, flags)
+            .await
+            .map_err(|error| self.vanished.note(thread, error))?;
         self.vanished.forget(thread);
-        if flags.read && !self.loss_guard.may_read(actor, ino, opened.generation).await {
+        if flags.read
+            && !self
+                .loss_guard
+                .may_read(actor, ino, opened.generation)
+                .await
+        {
             self.fs.close(ino).await?;
             return Err(FsError::Refused);
         }
@@ -125,8 +159,9 @@ impl Context {
         Ok(opened)
     }
 
-    /// Creates a file for a call that found none. Another node may have made it since. Unless the call is exclusive, the kernel
-    /// must then restart it, check the permissions of that file and open it. Returns the kind of the reply as well.
+    /// Creates a file for a call that found none. Another node may have made it since. Unless the
+    /// call is exclusive, the kernel must then restart it, check the permissions of that file and
+    /// open it. Returns the kind of the reply as well.
     pub(crate) async fn make_file(
         &self,
         caller: &Caller,
@@ -136,16 +171,24 @@ impl Context {
         flags: fuser::OpenFlags,
     ) -> Result<(Attributes, ReplyKind), FsError> {
         for attempt in 0..=TRIES_MAX {
-            match self.by_name(caller.pid, self.fs.make(caller, dir, name, NewNode::File, mode)).await {
+            match self
+                .by_name(
+                    caller.pid,
+                    self.fs.make(caller, dir, name, NewNode::File, mode),
+                )
+                .await
+            {
                 Err(FsError::Exists) if flags.0 & libc::O_EXCL == 0 => {}
                 made => return made.map(|made| (made, ReplyKind::New)),
             }
             if attempt == 0 && !self.vanished.is_second(caller.pid) {
                 return Err(FsError::Stale);
             }
-            // The kernel has restarted the call already. It checks and truncates nothing of a file that it believes to be new.
+            // The kernel has restarted the call already. It checks and truncates nothing of a file
+            // that it believes to be new.
             if let Ok(found) = self.fs.lookup(dir, name).await
-                && (found.kind, found.uid, found.mode & 0o600) == (FileKind::File, caller.uid, 0o600)
+                && (found.kind, found.uid, found.mode & 0o600)
+                    == (FileKind::File, caller.uid, 0o600)
                 && (flags.0 & libc::O_TRUNC == 0 || found.size == 0)
             {
                 return Ok((found, ReplyKind::Forced));

@@ -29,11 +29,18 @@ impl Waits {
 
     /// A signal has reached the caller of a request. Returns whether the request is in the table.
     pub(crate) fn interrupt(&self, request: RequestId) -> bool {
-        self.0.lock().get(&request).map(|signal| signal.send_replace(true)).is_some()
+        self.0
+            .lock()
+            .get(&request)
+            .map(|signal| signal.send_replace(true))
+            .is_some()
     }
 
     pub(crate) fn is_interrupted(&self, request: RequestId) -> bool {
-        self.0.lock().get(&request).is_some_and(|signal| *signal.borrow())
+        self.0
+            .lock()
+            .get(&request)
+            .is_some_and(|signal| *signal.borrow())
     }
 
     /// Returns when a signal has reached the caller of a request.
@@ -42,7 +49,8 @@ impl Waits {
             let signal = self.0.lock().get(&request).map(watch::Sender::subscribe);
             match signal {
                 Some(mut signal) => return drop(signal.wait_for(|interrupted| *interrupted).await),
-                // The request is still on its FUSE thread. It enters the table before the next poll.
+                // The request is still on its FUSE thread. It enters the table before the next
+                // poll.
                 None => tokio::task::yield_now().await,
             }
         }

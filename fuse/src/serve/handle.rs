@@ -1,6 +1,7 @@
 //! The daemon's hold on a mount that it serves.
 //!
-//! Invariant: dropping the handle disconnects the kernel and ends every thread and task of the mount.
+//! Invariant: dropping the handle disconnects the kernel and ends every thread and task of the
+//! mount.
 
 use super::session::State;
 use crate::mount::{self, Unmount};
@@ -30,21 +31,27 @@ impl MountHandle {
         Box::pin(async move {
             let mut states = self.states.clone();
             match states.wait_for(|s| *s != State::Starting).await.as_deref() {
-                Ok(State::Ended(reason)) => {
-                    Err(io::Error::other(reason.clone().unwrap_or_else(|| "the mount is gone".to_owned())))
-                }
+                Ok(State::Ended(reason)) => Err(io::Error::other(
+                    reason
+                        .clone()
+                        .unwrap_or_else(|| "the mount is gone".to_owned()),
+                )),
                 Ok(_) => Ok(()),
                 Err(_) => Err(io::Error::other("the mount's thread is gone")),
             }
         })
     }
 
-    /// Waits until the mount is gone. Returns the reason if it could not be served any more, and `None` if it was unmounted or
-    /// aborted.
+    /// Waits until the mount is gone. Returns the reason if it could not be served any more, and
+    /// `None` if it was unmounted or aborted.
     pub fn ended(&self) -> BoxFuture<'_, Option<String>> {
         Box::pin(async move {
             let mut states = self.states.clone();
-            match states.wait_for(|s| matches!(s, State::Ended(_))).await.as_deref() {
+            match states
+                .wait_for(|s| matches!(s, State::Ended(_)))
+                .await
+                .as_deref()
+            {
                 Ok(State::Ended(reason)) => reason.clone(),
                 Ok(_) => None,
                 Err(_) => Some("the mount's thread is gone".to_owned()),
@@ -58,12 +65,18 @@ impl MountHandle {
     /// If the mount is gone, or hidden on a kernel before Linux 6.9.
     pub fn pause(&self) -> BoxFuture<'_, io::Result<Paused>> {
         Box::pin(async move {
-            Paused::new(self.mount.upgrade().ok_or_else(|| io::Error::other("the mount is gone"))?, self.directory.as_deref())
-                .await
+            Paused::new(
+                self.mount
+                    .upgrade()
+                    .ok_or_else(|| io::Error::other("the mount is gone"))?,
+                self.directory.as_deref(),
+            )
+            .await
         })
     }
 
-    /// Fetches the stores into mappings, which only the kernel has. This needs no path into the mount.
+    /// Fetches the stores into mappings, which only the kernel has. This needs no path into the
+    /// mount.
     pub fn fetch_stores(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(mount) = self.mount.upgrade() {
@@ -72,18 +85,25 @@ impl MountHandle {
         })
     }
 
-    /// Like `fetch_stores`, but those that would have to wait count as a loss from now on. Call this before a stop that cannot write
-    /// them, or nobody would hear of that loss.
+    /// Like `fetch_stores`, but those that would have to wait count as a loss from now on. Call
+    /// this before a stop that cannot write them, or nobody would hear of that loss.
     pub fn give_up_stores(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.mount.upgrade().into_iter().for_each(|mount| mount.refuse_stores());
+            self.mount
+                .upgrade()
+                .into_iter()
+                .for_each(|mount| mount.refuse_stores());
             self.fetch_stores().await;
         })
     }
 
-    /// Whether an older version has made the mount, so that it lacks features until somebody mounts it again.
+    /// Whether an older version has made the mount, so that it lacks features until somebody mounts
+    /// it again.
     pub fn is_outdated(&self) -> bool {
-        self.mount.upgrade().and_then(|mount| mount.greeting()).is_some_and(|greeting| !greeting.is_recent)
+        self.mount
+            .upgrade()
+            .and_then(|mount| mount.greeting())
+            .is_some_and(|greeting| !greeting.is_recent)
     }
 
     /// Whether the mount is gone.
@@ -91,15 +111,20 @@ impl MountHandle {
         matches!(*self.states.borrow(), State::Ended(_))
     }
 
-    /// Unmounts, if the directory is known; see [`Unmount`] for how. [`MountHandle::ended`] returns when the mount is gone.
+    /// Unmounts, if the directory is known; see [`Unmount`] for how. [`MountHandle::ended`] returns
+    /// when the mount is gone.
     ///
     /// # Errors
-    /// `EBUSY` if the mount is in use and `how` is [`Unmount::Idle`]; `Unsupported` without a directory.
+    /// `EBUSY` if the mount is in use and `how` is [`Unmount::Idle`]; `Unsupported` without a
+    /// directory.
     pub fn unmount(&self, how: Unmount) -> io::Result<()> {
         match &self.directory {
             Some(_) if self.is_ended() => Ok(()),
             Some(directory) => mount::unmount(directory, how),
-            None => Err(io::Error::new(io::ErrorKind::Unsupported, "mounted in another namespace: unmount it there")),
+            None => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "mounted in another namespace: unmount it there",
+            )),
         }
     }
 
@@ -118,9 +143,12 @@ impl MountHandle {
 
 impl Drop for MountHandle {
     fn drop(&mut self) {
-        let Some(thread) = self.thread.take() else { return };
+        let Some(thread) = self.thread.take() else {
+            return;
+        };
         if !self.is_ended() && self.unmount(Unmount::Abort).is_err() {
-            // Only an unmount in the mount's own namespace ends the session. This process cannot do that.
+            // Only an unmount in the mount's own namespace ends the session. This process cannot do
+            // that.
             return;
         }
         let _ = thread.join();

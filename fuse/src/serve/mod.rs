@@ -46,28 +46,45 @@ impl Server {
         }));
         let asked = Arc::downgrade(&mounts);
         fs.learn_dead_directories(Box::new(move || {
-            asked.upgrade().iter().flat_map(|mounts| mounts.peers()).flat_map(|peer| peer.dead_directories()).collect()
+            asked
+                .upgrade()
+                .iter()
+                .flat_map(|mounts| mounts.peers())
+                .flat_map(|peer| peer.dead_directories())
+                .collect()
         }));
         fs.keep_replaced();
         fs.free_in_background();
         Server { fs, mounts }
     }
 
-    /// Sets the callback for lost data. The programs that wrote the data get `EIO` as well. Call this once per server.
+    /// Sets the callback for lost data. The programs that wrote the data get `EIO` as well. Call
+    /// this once per server.
     pub fn on_loss(&self, report: Box<OnLoss>) {
         if self.mounts.losses.set(report).is_err() {
             tracing::warn!("the loss callback was set twice; keeping the first one");
         }
     }
 
-    /// The control groups whose calls a mount has refused since the last call, even if their processes have ended.
+    /// The control groups whose calls a mount has refused since the last call, even if their
+    /// processes have ended.
     pub fn take_refused_groups(&self) -> Vec<String> {
-        self.mounts.loss_guards().iter().flat_map(|loss_guard| loss_guard.losses().groups.take()).collect()
+        self.mounts
+            .loss_guards()
+            .iter()
+            .flat_map(|loss_guard| loss_guard.losses().groups.take())
+            .collect()
     }
 
-    /// The processes whose calls a mount would refuse because of a loss. Reads all of `/proc` if there are any.
+    /// The processes whose calls a mount would refuse because of a loss. Reads all of `/proc` if
+    /// there are any.
     pub fn blocked(&self) -> Vec<BlockedProgram> {
-        let mut all: Vec<BlockedProgram> = self.mounts.loss_guards().iter().flat_map(|loss_guard| loss_guard.blocked()).collect();
+        let mut all: Vec<BlockedProgram> = self
+            .mounts
+            .loss_guards()
+            .iter()
+            .flat_map(|loss_guard| loss_guard.blocked())
+            .collect();
         all.sort();
         all.dedup_by(|next, kept| {
             let is_same = (next.pid, next.reason) == (kept.pid, kept.reason);
@@ -77,10 +94,13 @@ impl Server {
         all
     }
 
-    /// Lets all programs change the mounts and open all files again. Spoiled descriptors still fail, and `fsync` still reports
-    /// the losses.
+    /// Lets all programs change the mounts and open all files again. Spoiled descriptors still
+    /// fail, and `fsync` still reports the losses.
     pub fn unblock_programs(&self) {
-        self.mounts.loss_guards().iter().for_each(|loss_guard| loss_guard.acknowledge());
+        self.mounts
+            .loss_guards()
+            .iter()
+            .for_each(|loss_guard| loss_guard.acknowledge());
     }
 
     /// Sets when reads change access times, for all mounts.
@@ -88,8 +108,8 @@ impl Server {
         self.fs.keep_access_times(times);
     }
 
-    /// Serves a mount, given its descriptor of /dev/fuse. Must be called within a tokio runtime. Returns at once; see
-    /// [`MountHandle::ready`].
+    /// Serves a mount, given its descriptor of /dev/fuse. Must be called within a tokio runtime.
+    /// Returns at once; see [`MountHandle::ready`].
     ///
     /// # Errors
     /// No threads or descriptors are left, or this process cannot open /dev/fuse.
@@ -97,30 +117,46 @@ impl Server {
         self.resume(fuse, options, None).map(|(handle, _)| handle)
     }
 
-    /// Like `serve`. With a predecessor, it continues a mount and its mount state. The mount becomes ready, but
-    /// takes no request until the caller drops the [`Delay`].
+    /// Like `serve`. With a predecessor, it continues a mount and its mount state. The mount
+    /// becomes ready, but takes no request until the caller drops the [`Delay`].
     pub fn resume(
         &self,
         fuse: OwnedFd,
         options: ServeOptions,
         predecessor: Option<InheritedMount>,
     ) -> io::Result<(MountHandle, Delay)> {
-        // The mount of a snapshot has no share in the live files. So it hears of no change, and costs the other mounts nothing.
+        // The mount of a snapshot has no share in the live files. So it hears of no change, and
+        // costs the other mounts nothing.
         let (mounts, options) = match options.pinned {
             Some(number) => {
                 options.mount_state.note(Fact::Pinned(number));
-                (Arc::default(), ServeOptions { locks: None, notices: None, ..options })
+                (
+                    Arc::default(),
+                    ServeOptions {
+                        locks: None,
+                        notices: None,
+                        ..options
+                    },
+                )
             }
             None => {
                 self.keep_access_times(options.access_times);
                 (self.mounts.clone(), options)
             }
         };
-        let ((stop, stopped), directory, threads) = (watch::channel(false), options.directory.clone(), options.threads);
+        let ((stop, stopped), directory, threads) = (
+            watch::channel(false),
+            options.directory.clone(),
+            options.threads,
+        );
         let cx = mounts.add(&self.fs, &fuse, options, stopped)?;
         let begun = predecessor.map(|predecessor| {
             // The requests that have waited may need probes at once.
-            directory.as_deref().and_then(mount::device).into_iter().for_each(|found| cx.invalidator.found(found));
+            directory
+                .as_deref()
+                .and_then(mount::device)
+                .into_iter()
+                .for_each(|found| cx.invalidator.found(found));
             cx.revive(predecessor)
         });
         upkeep::start(&cx, &self.fs, &self.mounts);

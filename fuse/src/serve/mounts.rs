@@ -45,15 +45,32 @@ impl Mounts {
         options: ServeOptions,
         stop: watch::Receiver<bool>,
     ) -> io::Result<Arc<Context>> {
-        let (cache, quiescer) = (Arc::new(KernelCache::new(options.mount_state.clone())), Arc::<Quiescer>::default());
-        let identity = Identity::new(fs.root(), HiddenRoot::of(options.hidden_root, &options.mount_state));
+        let (cache, quiescer) = (
+            Arc::new(KernelCache::new(options.mount_state.clone())),
+            Arc::<Quiescer>::default(),
+        );
+        let identity = Identity::new(
+            fs.root(),
+            HiddenRoot::of(options.hidden_root, &options.mount_state),
+        );
         let (root, runtime) = (identity.root_node(), Handle::current());
-        let invalidator = Invalidator::new(fuse.try_clone()?, &cache, &quiescer, options.directory, root, runtime.clone())?;
+        let invalidator = Invalidator::new(
+            fuse.try_clone()?,
+            &cache,
+            &quiescer,
+            options.directory,
+            root,
+            runtime.clone(),
+        )?;
         let siblings = SiblingMounts::join(&self.peers);
         if let Some(notices) = &options.notices {
             self.handle_notices(notices, fs);
         }
-        let loss_guard = Arc::new(LossGuard::new(&options.mount_state, &self.pending, options.is_service.clone()));
+        let loss_guard = Arc::new(LossGuard::new(
+            &options.mount_state,
+            &self.pending,
+            options.is_service.clone(),
+        ));
         self.loss_guards.lock().push(Arc::downgrade(&loss_guard));
         let mount = Arc::new(Mount {
             id: MountId(self.made.fetch_add(1, Ordering::Relaxed)),
@@ -93,9 +110,14 @@ impl Mounts {
             runtime,
             stop,
         });
-        let cx = Arc::new(Context { fs: FileSystem::clone(fs), mount });
+        let cx = Arc::new(Context {
+            fs: FileSystem::clone(fs),
+            mount,
+        });
         self.peers.add(Arc::<Context>::downgrade(&cx));
-        cx.locks.iter().for_each(|locks| Self::follow_locks(locks, Arc::downgrade(&cx)));
+        cx.locks
+            .iter()
+            .for_each(|locks| Self::follow_locks(locks, Arc::downgrade(&cx)));
         Ok(cx)
     }
 
@@ -103,7 +125,10 @@ impl Mounts {
     fn follow_locks(locks: &Arc<Locks>, mount: Weak<Context>) {
         locks.on_lost(Box::new(move |objects| match objects {
             [] => mount.strong_count() > 0,
-            _ => mount.upgrade().inspect(|mount| mount.lose_locks(objects, &[])).is_some(),
+            _ => mount
+                .upgrade()
+                .inspect(|mount| mount.lose_locks(objects, &[]))
+                .is_some(),
         }));
     }
 
@@ -117,8 +142,8 @@ impl Mounts {
             let (mounts, fs) = (mounts.upgrade()?, fs.upgrade()?);
             Some(Box::pin(async move {
                 if object == fs.whole() {
-                    // Another node wants everything on the disks. If something fails, the programs that wrote the data get the
-                    // error.
+                    // Another node wants everything on the disks. If something fails, the programs
+                    // that wrote the data get the error.
                     if let Err(error) = fs.sync().await {
                         tracing::warn!(%error, "cannot flush all data for another node");
                     }

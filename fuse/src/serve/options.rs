@@ -23,23 +23,28 @@ pub struct ServeOptions {
     pub directory: Option<PathBuf>,
     /// Threads that take requests. 0: as many as there are processors, within reason.
     pub threads: usize,
-    /// Cluster-wide file locks, and the id of this node. Without them the kernel manages locks, for this node alone.
+    /// Cluster-wide file locks, and the id of this node. Without them the kernel manages locks, for
+    /// this node alone.
     pub locks: Option<(Arc<Locks>, cluster::NodeId)>,
     /// How many of these locks each user may hold through the mount.
     pub locks_per_user: usize,
-    /// Notifies other nodes of changes that their kernels would not ask about. `None`: this is the only node.
+    /// Notifies other nodes of changes that their kernels would not ask about. `None`: this is the
+    /// only node.
     pub notices: Option<Arc<Notices>>,
-    /// How long the kernel may cache a reply. Called for each one; must not outlive the node's lease.
+    /// How long the kernel may cache a reply. Called for each one; must not outlive the node's
+    /// lease.
     pub lifetime: Lifetime,
     /// How long this node has been unable to make anything durable, as happens without a majority.
     pub stuck: Lifetime,
-    /// When reads change access times. The last mount decides for the whole file system on this node.
+    /// When reads change access times. The last mount decides for the whole file system on this
+    /// node.
     pub access_times: AccessTimes,
     /// Keeps what the next daemon needs.
     pub mount_state: Arc<MountState>,
     /// For a new mount that is still [`Detached`](crate::Detached).
     pub hidden_root: Option<HiddenRoot>,
-    /// The snapshot that the mount shows instead of the live file system. Such a mount ignores `locks` and `access_times`.
+    /// The snapshot that the mount shows instead of the live file system. Such a mount ignores
+    /// `locks` and `access_times`.
     pub pinned: Option<SnapshotPoint>,
     /// Whether the mount refuses all changes, even after a remount that never reaches the daemon.
     pub is_read_only: bool,

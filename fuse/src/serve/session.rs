@@ -31,8 +31,8 @@ pub struct Delay {
     _end: std::sync::mpsc::Sender<()>,
 }
 
-/// Starts the session, or continues the one that has `begun` with this greeting, and still owes these replies. Sets `stop` when
-/// the session has ended.
+/// Starts the session, or continues the one that has `begun` with this greeting, and still owes
+/// these replies. Sets `stop` when the session has ended.
 pub(super) fn start(
     cx: Arc<Context>,
     fuse: OwnedFd,
@@ -43,7 +43,8 @@ pub(super) fn start(
 ) -> io::Result<(MountHandle, Delay)> {
     let (mount, mounted_on, config) = (Arc::downgrade(&cx), directory.clone(), config(threads));
     cx.quiescer.readers.set_count(config.n_threads.unwrap_or(1));
-    let ((state, states), (delay, delayed)) = (watch::channel(State::Starting), std::sync::mpsc::channel());
+    let ((state, states), (delay, delayed)) =
+        (watch::channel(State::Starting), std::sync::mpsc::channel());
     let thread = std::thread::Builder::new().name("pulsar-fuse".to_owned()).spawn(move || {
         let (greeting, unanswered) = begun.unzip();
         let (router, device) = (Router(Fuse(cx.clone(), greeting)), Arc::new(OnceLock::new()));
@@ -68,8 +69,8 @@ pub(super) fn start(
         });
         if let Err(error) = &result {
             tracing::warn!(%error, "the mount's session failed");
-            // The daemon will send no more replies, but the kernel does not know: threads that wait in it still have the
-            // mount's device open (`own_fds`).
+            // The daemon will send no more replies, but the kernel does not know: threads that wait
+            // in it still have the mount's device open (`own_fds`).
             if let Some(Err(error)) = mounted_on.map(|directory| mount::unmount(&directory, Unmount::Keep)) {
                 tracing::warn!(%error, "cannot abort the requests to a mount that pulsard no longer serves");
             }
@@ -83,10 +84,19 @@ pub(super) fn start(
         }
         result
     })?;
-    Ok((MountHandle { mount, directory, states, thread: Some(thread) }, Delay { _end: delay }))
+    Ok((
+        MountHandle {
+            mount,
+            directory,
+            states,
+            thread: Some(thread),
+        },
+        Delay { _end: delay },
+    ))
 }
 
-/// Connects a resumed session to the kernel: at once, or when it has read the requests of the previous daemon.
+/// Connects a resumed session to the kernel: at once, or when it has read the requests of the
+/// previous daemon.
 fn start_replay(cx: &Arc<Context>, replay: Replay, requests: Vec<Unanswered>) -> io::Result<()> {
     if requests.is_empty() {
         return replay.run(&[], || false);
@@ -101,22 +111,34 @@ fn start_replay(cx: &Arc<Context>, replay: Replay, requests: Vec<Unanswered>) ->
         }
         quiescer.end_replay();
     };
-    std::thread::Builder::new().name("pulsar-replay".to_owned()).spawn(replaying).map(drop)
+    std::thread::Builder::new()
+        .name("pulsar-replay".to_owned())
+        .spawn(replaying)
+        .map(drop)
 }
 
 fn config(threads: usize) -> Config {
     let mut config = Config::default();
     config.acl = SessionACL::All;
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
-    config.n_threads = Some(if threads == 0 { processors.clamp(2, THREADS_MAX) } else { threads });
-    // All threads read one descriptor. The kernel would fail the requests of a clone as soon as this process ends.
+    config.n_threads = Some(if threads == 0 {
+        processors.clamp(2, THREADS_MAX)
+    } else {
+        threads
+    });
+    // All threads read one descriptor. The kernel would fail the requests of a clone as soon as
+    // this process ends.
     config.clone_fd = false;
     config
 }
 
 /// Waits until the mount is on its directory, and raises its read-ahead. Returns its device.
 fn tune(cx: &Context, directory: &Path) -> Option<Device> {
-    if cx.identity.hidden(INodeNo::ROOT).is_some_and(|hidden| !cx.runtime.block_on(hidden.attached_before(cx.stop.clone()))) {
+    if cx
+        .identity
+        .hidden(INodeNo::ROOT)
+        .is_some_and(|hidden| !cx.runtime.block_on(hidden.attached_before(cx.stop.clone())))
+    {
         return None;
     }
     let found = mount::device(directory)?;

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - When this node gives up a token, all mounts of the file system invalidate what it covered.
-//! - Other mounts on this node, and the node's upkeep, change inodes without moving a token. Each of their commits acts on a
-//!   mount as a revocation.
+//! - Other mounts on this node, and the node's upkeep, change inodes without moving a token. Each
+//!   of their commits acts on a mount as a revocation.
 
 use super::Mounts;
 use crate::loss_guard::{Lost, inodes};
@@ -22,7 +22,9 @@ impl Upcalls for Mounts {
     }
 
     fn reset(&self) {
-        self.loss_guards().iter().for_each(|loss_guard| loss_guard.declared_dead());
+        self.loss_guards()
+            .iter()
+            .for_each(|loss_guard| loss_guard.declared_dead());
         self.each(|peer| peer.reset());
     }
 

@@ -11,7 +11,12 @@ use tokio::sync::watch;
 const TEND: Duration = Duration::from_millis(500);
 
 pub(super) fn start(cx: &Arc<Context>, fs: &Arc<FileSystem>, mounts: &Arc<Mounts>) {
-    let (tending, sweeping) = (cx.loss_guard.clone().tend(fs.shared_disk(), cx.stuck.clone()), sweep_names(Arc::downgrade(cx)));
+    let (tending, sweeping) = (
+        cx.loss_guard
+            .clone()
+            .tend(fs.shared_disk(), cx.stuck.clone()),
+        sweep_names(Arc::downgrade(cx)),
+    );
     let mut stop = cx.stop.clone();
     cx.runtime.spawn(async move {
         tokio::select! {
@@ -22,7 +27,11 @@ pub(super) fn start(cx: &Arc<Context>, fs: &Arc<FileSystem>, mounts: &Arc<Mounts
         }
     });
     cx.runtime.spawn(free(fs.clone(), cx.stop.clone()));
-    cx.runtime.spawn(tend(Arc::downgrade(fs), Arc::downgrade(mounts), cx.stop.clone()));
+    cx.runtime.spawn(tend(
+        Arc::downgrade(fs),
+        Arc::downgrade(mounts),
+        cx.stop.clone(),
+    ));
 }
 
 /// Regular upkeep of a mounted file system.
@@ -42,7 +51,9 @@ async fn tend(fs: Weak<FileSystem>, mounts: Weak<Mounts>, mut stop: watch::Recei
         }
         let changed = fs.set_access_times().await;
         if let Some(mounts) = mounts.upgrade() {
-            changed.into_iter().for_each(|ino| mounts.each(|peer| peer.changed(ino.0)));
+            changed
+                .into_iter()
+                .for_each(|ino| mounts.each(|peer| peer.changed(ino.0)));
             mounts.each(|peer| peer.note_epoch());
         }
     }
@@ -50,7 +61,10 @@ async fn tend(fs: Weak<FileSystem>, mounts: Weak<Mounts>, mut stop: watch::Recei
 
 /// Forgets the kernel's names when they have expired.
 async fn sweep_names(mount: Weak<Context>) {
-    while let Some(()) = mount.upgrade().map(|mount| mount.cache.names().sweep(tokio::time::Instant::now())) {
+    while let Some(()) = mount
+        .upgrade()
+        .map(|mount| mount.cache.names().sweep(tokio::time::Instant::now()))
+    {
         tokio::time::sleep(TEND).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Describes this node's unfinished work, and counts its steps. The daemon looks for stalls in these figures.
+//! Describes this node's unfinished work, and counts its steps. The daemon looks for stalls in
+//! these figures.
 
 use cluster::{DiskId, MirrorId, NodeId, VecMap, VecSet};
 
@@ -11,7 +12,8 @@ pub struct Backlog {
     pub unreachable: VecSet<MirrorId>,
     /// How many writes of this node each disk has made durable.
     pub written: VecMap<DiskId, u64>,
-    /// For each disk of this node and each writer: a number that grows while the disk works, and groups of that writer wait there.
+    /// For each disk of this node and each writer: a number that grows while the disk works, and
+    /// groups of that writer wait there.
     pub strides: VecMap<(DiskId, NodeId), u64>,
     /// How many replies with blocks this node has got while the mirrors recovered.
     pub compared: u64,

@@ -1,10 +1,12 @@
-//! Clears areas of this node's disks that copies have vacated. The next copy there must find blocks that were never written.
+//! Clears areas of this node's disks that copies have vacated. The next copy there must find blocks
+//! that were never written.
 //!
 //! Invariants:
-//! - Nothing is cleared that a new copy may have written: the server queues each piece only while the configuration
-//!   lists the area.
+//! - Nothing is cleared that a new copy may have written: the server queues each piece only while
+//!   the configuration lists the area.
 //! - An area is reported as cleared only after that is durable.
-//! - The work can be interrupted at any time: blocks that are already cleared have no tag, and are skipped.
+//! - The work can be interrupted at any time: blocks that are already cleared have no tag, and are
+//!   skipped.
 
 use crate::api::{Version, WriteGroup};
 use crate::bitmap::Bitmap;
@@ -19,23 +21,36 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-const SHARE: Share = Share { factor: 5, pause_max: Duration::from_millis(5) };
+const SHARE: Share = Share {
+    factor: 5,
+    pause_max: Duration::from_millis(5),
+};
 /// Maximum number of blocks in one discard: 64 MiB. Some devices serve nothing else meanwhile.
 const DISCARD_BLOCKS: u64 = 16_384;
 /// Pause before a retry.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Clears the areas here that the configuration lists, now or later. The caller drops this future when a newer epoch begins.
+/// Clears the areas here that the configuration lists, now or later. The caller drops this future
+/// when a newer epoch begins.
 pub(crate) async fn clear(client: &Client) {
     let mut views = client.cluster.view();
     loop {
         let config = views.borrow_and_update().config.clone();
         for (id, disk) in client.server.disks() {
-            for area in config.disks.get(&id).into_iter().flat_map(|info| &info.waste) {
+            for area in config
+                .disks
+                .get(&id)
+                .into_iter()
+                .flat_map(|info| &info.waste)
+            {
                 clear_and_report(client, id, &disk, area).await;
             }
         }
-        if views.wait_for(|view| view.config.revision() > config.revision()).await.is_err() {
+        if views
+            .wait_for(|view| view.config.revision() > config.revision())
+            .await
+            .is_err()
+        {
             return;
         }
     }
@@ -44,9 +59,18 @@ pub(crate) async fn clear(client: &Client) {
 async fn clear_and_report(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste) {
     while !disk.is_faulted() && is_waste(client, id, area) {
         if clear_area(client, id, disk, area).await.is_some() {
-            match client.cluster.propose(Command::AreaCleared { disk: id, area: *area }).await {
+            match client
+                .cluster
+                .propose(Command::AreaCleared {
+                    disk: id,
+                    area: *area,
+                })
+                .await
+            {
                 Ok(_) => return,
-                Err(e) => tracing::warn!("an area of {id} is cleared, but that could not be recorded yet: {e}"),
+                Err(e) => tracing::warn!(
+                    "an area of {id} is cleared, but that could not be recorded yet: {e}"
+                ),
             }
         }
         tokio::time::sleep(RETRY).await;
@@ -56,7 +80,13 @@ async fn clear_and_report(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &
 /// Whether the newest configuration still lists an area.
 fn is_waste(client: &Client, disk: DiskId, area: &Waste) -> bool {
     client.server.adopt();
-    client.server.view().config.disks.get(&disk).is_some_and(|d| d.waste.contains(area))
+    client
+        .server
+        .view()
+        .config
+        .disks
+        .get(&disk)
+        .is_some_and(|d| d.waste.contains(area))
 }
 
 /// Returns `None` if the caller must try again.
@@ -68,15 +98,21 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
     while first < area.blocks {
         let count = TAGS_MAX.min(area.blocks - first);
         let tags = disk.tags(area.base + u64::from(first), count).await.ok()?;
-        let is_used = |tag: &Option<_>| tag.is_none_or(|t: crate::format::TagEntry| t.version != Version(0));
-        let used: Vec<u32> = (first..).zip(&tags).filter(|(_, tag)| is_used(tag)).map(|(index, _)| index).collect();
+        let is_used =
+            |tag: &Option<_>| tag.is_none_or(|t: crate::format::TagEntry| t.version != Version(0));
+        let used: Vec<u32> = (first..)
+            .zip(&tags)
+            .filter(|(_, tag)| is_used(tag))
+            .map(|(index, _)| index)
+            .collect();
         for piece in used.chunks(WriteGroup::BLOCKS_MAX) {
             let mut pace = Pace::new(SHARE, Some(client.server.activity.load(Ordering::Relaxed)));
             if client.server.clear(id, area, piece).await? != Outcome::Written {
                 return None;
             }
             client.advanced.lock().cleared += 1;
-            pace.give_way(client.server.activity.load(Ordering::Relaxed)).await;
+            pace.give_way(client.server.activity.load(Ordering::Relaxed))
+                .await;
         }
         client.advanced.lock().cleared += 1;
         let rest = area.base + u64::from(first + count)..area.base + u64::from(area.blocks);
@@ -87,18 +123,24 @@ async fn clear_area(client: &Client, id: DiskId, disk: &Arc<Disk>, area: &Waste)
     if !disk.barrier().await {
         return None;
     }
-    // Once the cluster records the area as clear, a damaged record in the log must not bring back the old contents.
+    // Once the cluster records the area as clear, a damaged record in the log must not bring back
+    // the old contents.
     disk.checkpoint_detached().await.then_some(())?;
     discard(client, id, disk, area).await;
     // A label that lags behind must show that until a recovery has handled it.
     let cleared = client.server.view().config.cleared_on(id);
-    (disk.with(|core| core.label().cleared) < cleared || disk.note_cleared(cleared + 1).await).then_some(())
+    (disk.with(|core| core.label().cleared) < cleared || disk.note_cleared(cleared + 1).await)
+        .then_some(())
 }
 
 /// Gives the contents of a cleared area back to the storage. A failure only wastes space.
 async fn discard(client: &Client, id: DiskId, disk: &Disk, area: &Waste) {
     let end = area.base + u64::from(area.blocks);
-    let mut next = disk.discarded.lock().filter(|(last, _)| last == area).map_or(area.base, |(_, next)| next);
+    let mut next = disk
+        .discarded
+        .lock()
+        .filter(|(last, _)| last == area)
+        .map_or(area.base, |(_, next)| next);
     loop {
         let first = disk.with(|core| core.zones.skip_unwritten(next..end));
         next = end.min(first + DISCARD_BLOCKS);
@@ -109,13 +151,17 @@ async fn discard(client: &Client, id: DiskId, disk: &Disk, area: &Waste) {
         }
         *disk.discarded.lock() = Some((*area, next));
         client.advanced.lock().cleared += 1;
-        pace.give_way(client.server.activity.load(Ordering::Relaxed)).await;
+        pace.give_way(client.server.activity.load(Ordering::Relaxed))
+            .await;
     }
 }
 
-/// Has the free space of a newly opened disk cleared, if a restored image has brought former copies back there.
+/// Has the free space of a newly opened disk cleared, if a restored image has brought former copies
+/// back there.
 pub(crate) async fn check_free_space(client: Arc<Client>, id: DiskId, disk: Arc<Disk>) {
-    let Ok(view) = client.ready().await else { return };
+    let Ok(view) = client.ready().await else {
+        return;
+    };
     if disk.with(|core| has_stray_blocks(&view.config, id, &core.bitmap)) {
         distrust_free_space(&client, id).await;
     }
@@ -123,8 +169,15 @@ pub(crate) async fn check_free_space(client: Arc<Client>, id: DiskId, disk: Arc<
 
 /// Whether a disk has blocks in regions that the configuration considers clear.
 fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
-    let Some(info) = config.disks.get(&disk) else { return false };
-    let copies = config.mirrors.values().flat_map(|m| m.members.iter().filter(|c| c.disk == disk).map(|c| (c.base, m.blocks)));
+    let Some(info) = config.disks.get(&disk) else {
+        return false;
+    };
+    let copies = config.mirrors.values().flat_map(|m| {
+        m.members
+            .iter()
+            .filter(|c| c.disk == disk)
+            .map(|c| (c.base, m.blocks))
+    });
     let known = copies.chain(info.waste.iter().map(|area| (area.base, area.blocks)));
     let used = |(base, blocks): (u64, u32)| bitmap.count(base..base + u64::from(blocks));
     bitmap.count(0..info.blocks) > known.map(used).sum()
@@ -132,7 +185,12 @@ fn has_stray_blocks(config: &Config, disk: DiskId, bitmap: &Bitmap) -> bool {
 
 /// Asks the cluster to list all free space of a disk for zeroing.
 pub(crate) async fn distrust_free_space(client: &Client, disk: DiskId) {
-    while client.cluster.propose(Command::ClearFreeSpace { disk }).await == Err(ProposeError::Unavailable) {
+    while client
+        .cluster
+        .propose(Command::ClearFreeSpace { disk })
+        .await
+        == Err(ProposeError::Unavailable)
+    {
         tokio::time::sleep(RETRY).await;
     }
 }

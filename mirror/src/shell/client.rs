@@ -1,10 +1,14 @@
 //! `Mirrors` for this node: runs the core of the write path, and asks the servers.
 //!
-//! Invariant: one caller at a time performs the outputs of the core, in order, and outside the core's lock.
+//! Invariant: one caller at a time performs the outputs of the core, in order, and outside the
+//! core's lock.
 //!
 //! Excludes: the work of the servers, and reads (`fetch`).
 
-use crate::api::{BlockRead, Completion, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version, WriteGroup};
+use crate::api::{
+    BlockRead, Completion, MirrorError, Mirrors, Ownership, RegionFree, Space, Tag, Version,
+    WriteGroup,
+};
 use crate::client::{ClientCore, FIRST_COUNTER, Facts, Output, Target};
 use crate::contents::count_blocks;
 use crate::digests::digests;
@@ -21,7 +25,8 @@ use crate::window::Window;
 use bytes::Bytes;
 use cluster::config::{Level, Member, MemberState};
 use cluster::{
-    BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Incarnation, Layer, MirrorId, NodeId, VecMap, View, watch,
+    BLOCK_SIZE, BlockNo, BoxFuture, Cluster, DiskId, Epoch, Incarnation, Layer, MirrorId, NodeId,
+    VecMap, View, watch,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,7 +37,8 @@ use tokio::sync::{Notify, broadcast, oneshot};
 
 /// Pause before a refused or lost request is retried.
 const RETRY: Duration = Duration::from_millis(20);
-/// A group with this many blocks gets its digests in a task of its own, so that one caller can keep several processors busy.
+/// A group with this many blocks gets its digests in a task of its own, so that one caller can keep
+/// several processors busy.
 const HASH_ASIDE_MIN: usize = 64;
 
 #[derive(Default)]
@@ -95,7 +101,8 @@ pub(crate) struct Client {
     pub events: broadcast::Sender<MirrorEvent>,
     /// The counters of the backlog.
     pub advanced: Mutex<Backlog>,
-    /// All nodes that are up know the mirrors up to this one. So does each node that comes up later.
+    /// All nodes that are up know the mirrors up to this one. So does each node that comes up
+    /// later.
     known: Mutex<MirrorId>,
     deletions: Deletions,
     pub repaired: AtomicU64,
@@ -131,15 +138,22 @@ impl Client {
             corrupt: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         });
-        client.server.clock.fetch_max(FIRST_COUNTER, Ordering::AcqRel);
+        client
+            .server
+            .clock
+            .fetch_max(FIRST_COUNTER, Ordering::AcqRel);
         let ticker = Arc::downgrade(&client);
         tasks.spawn(async move {
             loop {
-                let Some(client) = ticker.upgrade() else { return };
+                let Some(client) = ticker.upgrade() else {
+                    return;
+                };
                 if client.core.lock().needs_tick() {
                     drop(client);
                     tokio::time::sleep(RETRY).await;
-                    let Some(client) = ticker.upgrade() else { return };
+                    let Some(client) = ticker.upgrade() else {
+                        return;
+                    };
                     client.tick();
                 } else {
                     client.wake.notified().await;
@@ -150,11 +164,17 @@ impl Client {
         tasks.spawn(async move {
             loop {
                 links.has_space.notified().await;
-                let Some(client) = sender.upgrade() else { return };
+                let Some(client) = sender.upgrade() else {
+                    return;
+                };
                 let lease = client.cluster.lease_valid();
                 client.step(|core, out| {
-                    let line = links.window.lock().next_round(|mirror| core.bytes_before_small(mirror));
-                    line.into_iter().for_each(|mirror| client.pump_in(core, mirror, lease, out));
+                    let line = links
+                        .window
+                        .lock()
+                        .next_round(|mirror| core.bytes_before_small(mirror));
+                    line.into_iter()
+                        .for_each(|mirror| client.pump_in(core, mirror, lease, out));
                 });
                 if !lease {
                     client.wake.notify_one();
@@ -175,14 +195,22 @@ impl Client {
     /// Handles a new view of the cluster.
     pub(crate) fn view_changed(&self, view: &View) {
         let facts = facts(view);
-        self.rpc.may_overtake.store(view.config.level >= Level::SHARING, Ordering::Relaxed);
+        self.rpc
+            .may_overtake
+            .store(view.config.level >= Level::SHARING, Ordering::Relaxed);
         self.step(|core, out| {
-            // The core forgets the groups of a former incarnation and of a deleted mirror, but the peers do not.
+            // The core forgets the groups of a former incarnation and of a deleted mirror, but the
+            // peers do not.
             if let Some(writer) = core.writer() {
-                core.completed().for_each(|(mirror, groups)| self.server.completions.lock().note(writer, mirror, groups));
+                core.completed().for_each(|(mirror, groups)| {
+                    self.server.completions.lock().note(writer, mirror, groups)
+                });
             }
             core.view(facts, out);
-            self.links.window.lock().retain(|mirror| core.has_work(mirror));
+            self.links
+                .window
+                .lock()
+                .retain(|mirror| core.has_work(mirror));
         });
         let busy = self.core.lock().busy();
         for mirror in busy {
@@ -207,11 +235,21 @@ impl Client {
 
     fn pump_in(&self, core: &mut ClientCore, mirror: MirrorId, lease: bool, out: &mut Vec<Output>) {
         let mut take_space = |targets: &[Target], bytes| {
-            let peers: Vec<NodeId> = targets.iter().map(|target| target.node).filter(|node| *node != self.me).collect();
+            let peers: Vec<NodeId> = targets
+                .iter()
+                .map(|target| target.node)
+                .filter(|node| *node != self.me)
+                .collect();
             self.links.window.lock().take(mirror, &peers, bytes)
         };
         let may_send = lease && !self.deletions.is_holding();
-        core.pump(mirror, may_send, &mut || self.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut take_space, out);
+        core.pump(
+            mirror,
+            may_send,
+            &mut || self.server.clock.fetch_add(1, Ordering::AcqRel) + 1,
+            &mut take_space,
+            out,
+        );
     }
 
     /// Steps the core and performs its outputs. Outputs keep the order of the steps.
@@ -250,12 +288,34 @@ impl Client {
 
     fn perform(&self, output: Output) {
         match output {
-            Output::Send { target, epoch, head, data, bytes } => self.send(target, epoch, head, data, bytes),
-            Output::Completed { target, epoch, mirror, writer, upto } => {
+            Output::Send {
+                target,
+                epoch,
+                head,
+                data,
+                bytes,
+            } => self.send(target, epoch, head, data, bytes),
+            Output::Completed {
+                target,
+                epoch,
+                mirror,
+                writer,
+                upto,
+            } => {
                 if target.node == self.me {
-                    self.server.completed(epoch, target.disk, mirror, writer, upto);
+                    self.server
+                        .completed(epoch, target.disk, mirror, writer, upto);
                 } else {
-                    self.rpc.tell(target.node, epoch, target.disk, Request::Completed { mirror, writer, upto });
+                    self.rpc.tell(
+                        target.node,
+                        epoch,
+                        target.disk,
+                        Request::Completed {
+                            mirror,
+                            writer,
+                            upto,
+                        },
+                    );
                 }
             }
             Output::Done(ticket, result) => {
@@ -280,7 +340,10 @@ impl Client {
                 }
                 other => {
                     if other == Some(Reply::Refused) {
-                        tracing::warn!("{disk} refused group {wseq} of {mirror}: it is malformed, or follows a lost one");
+                        tracing::warn!(
+                            "{disk} refused group {wseq} of {mirror}: it is malformed, or follows \
+                             a lost one"
+                        );
                     }
                     client.core.lock().lost(mirror, wseq, disk, epoch);
                 }
@@ -288,15 +351,28 @@ impl Client {
             client.wake.notify_one();
         };
         if target.node == self.me {
-            self.server.write(epoch, disk, head, data, Box::new(move |reply| answered(Some(reply))));
+            self.server.write(
+                epoch,
+                disk,
+                head,
+                data,
+                Box::new(move |reply| answered(Some(reply))),
+            );
         } else {
-            let on_reply = Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| answered(reply.map(|(r, _)| r)));
-            let reservation = Box::new(Reservation { links: Arc::clone(&self.links), peer: target.node, bytes });
-            self.rpc.write(target, epoch, head, data, reservation, on_reply);
+            let on_reply =
+                Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| answered(reply.map(|(r, _)| r)));
+            let reservation = Box::new(Reservation {
+                links: Arc::clone(&self.links),
+                peer: target.node,
+                bytes,
+            });
+            self.rpc
+                .write(target, epoch, head, data, reservation, on_reply);
         }
     }
 
-    /// Waits until this node may read: it is a member, its lease is valid, and the mirrors have recovered.
+    /// Waits until this node may read: it is a member, its lease is valid, and the mirrors have
+    /// recovered.
     pub(crate) async fn ready(&self) -> Result<Arc<View>, MirrorError> {
         let mut views = self.cluster.view();
         let mut closed = self.closed.subscribe();
@@ -318,7 +394,8 @@ impl Client {
         }
     }
 
-    /// Waits until the view changes, or a short timeout expires. Returns at once if `epoch` is over.
+    /// Waits until the view changes, or a short timeout expires. Returns at once if `epoch` is
+    /// over.
     pub(crate) async fn pause(&self, epoch: Epoch) {
         let mut views = self.cluster.view();
         if views.borrow_and_update().epoch() != epoch {
@@ -331,8 +408,15 @@ impl Client {
         }
     }
 
-    /// Sends a request to a disk's server, here or on another node. Returns `None` if the session or the epoch has ended.
-    pub(crate) async fn ask(&self, epoch: Epoch, node: NodeId, disk: DiskId, request: Request) -> Option<(Reply, Vec<Bytes>)> {
+    /// Sends a request to a disk's server, here or on another node. Returns `None` if the session
+    /// or the epoch has ended.
+    pub(crate) async fn ask(
+        &self,
+        epoch: Epoch,
+        node: NodeId,
+        disk: DiskId,
+        request: Request,
+    ) -> Option<(Reply, Vec<Bytes>)> {
         let mut views = self.cluster.view();
         let newer = views.wait_for(|v| v.epoch() > epoch);
         if node == self.me {
@@ -348,19 +432,27 @@ impl Client {
             reply = self.rpc.call(node, epoch, disk, request) => reply,
             _ = newer => None,
         };
-        if reply.as_ref().is_some_and(|(_, blocks)| !blocks.is_empty()) && views.borrow().recovered < Layer::Mirror {
+        if reply.as_ref().is_some_and(|(_, blocks)| !blocks.is_empty())
+            && views.borrow().recovered < Layer::Mirror
+        {
             self.advanced.lock().compared += 1;
         }
         reply
     }
 
-    /// The copies that may answer for a mirror's blocks, the best one first. There are none while an in-sync copy is away: it may
-    /// return with a write that the others lack, and recovery would keep that.
+    /// The copies that may answer for a mirror's blocks, the best one first. There are none while
+    /// an in-sync copy is away: it may return with a write that the others lack, and recovery would
+    /// keep that.
     pub(crate) fn sources(&self, view: &View, mirror: MirrorId, salt: u32) -> Vec<Source> {
-        if is_blocked(view, mirror) { Vec::new() } else { self.reachable(view, mirror, salt) }
+        if is_blocked(view, mirror) {
+            Vec::new()
+        } else {
+            self.reachable(view, mirror, salt)
+        }
     }
 
-    /// In-sync copies of a mirror that can be reached, the best one first. They suffice for an estimate of the space.
+    /// In-sync copies of a mirror that can be reached, the best one first. They suffice for an
+    /// estimate of the space.
     pub(crate) fn reachable(&self, view: &View, mirror: MirrorId, salt: u32) -> Vec<Source> {
         let mut sources = sources(view, mirror);
         sources.retain(|s| s.state == MemberState::InSync);
@@ -390,10 +482,14 @@ impl Client {
         loop {
             let view = self.ready().await?;
             if !view.config.mirrors.contains_key(&mirror) {
-                return Err(MirrorError::NoSuchBlock { block: BlockNo::new(mirror, 0) });
+                return Err(MirrorError::NoSuchBlock {
+                    block: BlockNo::new(mirror, 0),
+                });
             }
             for source in copies(self, &view, mirror, 0) {
-                let reply = self.ask(view.epoch(), source.node, source.disk, make()).await;
+                let reply = self
+                    .ask(view.epoch(), source.node, source.disk, make())
+                    .await;
                 if let Some(answer) = reply.and_then(|(r, _)| accept(r))
                     && self.cluster.lease_valid()
                 {
@@ -404,35 +500,54 @@ impl Client {
         }
     }
 
-    /// Waits until all nodes know a mirror. A node that lags behind would take a pointer into it for damage. Returns false if
-    /// the caller must try again.
+    /// Waits until all nodes know a mirror. A node that lags behind would take a pointer into it
+    /// for damage. Returns false if the caller must try again.
     async fn is_known_to_all(&self, view: &View, mirror: MirrorId) -> bool {
         if view.config.level < Level::REVISIONS || mirror <= *self.known.lock() {
             return true;
         }
         let newest = MirrorId(view.config.next.mirror - 1);
-        let ask = |node| -> BoxFuture<'_, _> { Box::pin(self.ask(view.epoch(), node, DiskId(0), Request::Knows(newest, None))) };
+        let ask = |node| -> BoxFuture<'_, _> {
+            Box::pin(self.ask(view.epoch(), node, DiskId(0), Request::Knows(newest, None)))
+        };
         let replies = parallel(usize::MAX, view.config.up().into_iter().map(ask).collect()).await;
-        let is_known = replies.iter().all(|reply| matches!(reply, Some((Reply::Written, _))));
+        let is_known = replies
+            .iter()
+            .all(|reply| matches!(reply, Some((Reply::Written, _))));
         if is_known {
             *self.known.lock() = newest;
         }
         is_known
     }
 
-    /// Returns the blocks of a region that are free on all copies in sync. Another node's free may have reached only some.
-    async fn free_everywhere(&self, view: &View, mirror: MirrorId, region: u32) -> Option<RegionFree> {
+    /// Returns the blocks of a region that are free on all copies in sync. Another node's free may
+    /// have reached only some.
+    async fn free_everywhere(
+        &self,
+        view: &View,
+        mirror: MirrorId,
+        region: u32,
+    ) -> Option<RegionFree> {
         let ask = |source: Source| -> BoxFuture<'_, _> {
-            Box::pin(self.ask(view.epoch(), source.node, source.disk, Request::RegionFree { mirror, region }))
+            Box::pin(self.ask(
+                view.epoch(),
+                source.node,
+                source.disk,
+                Request::RegionFree { mirror, region },
+            ))
         };
         let asked: Vec<_> = self.sources(view, mirror, 0).into_iter().map(ask).collect();
         let mut maps = Vec::new();
         for reply in parallel(asked.len(), asked).await {
-            let (Reply::Free { words, clock }, _) = reply? else { return None };
+            let (Reply::Free { words, clock }, _) = reply? else {
+                return None;
+            };
             self.server.clock.fetch_max(clock, Ordering::AcqRel);
             maps.push(words);
         }
-        let words = maps.into_iter().reduce(|all, one| all.iter().zip(one).map(|(all, one)| all & one).collect())?;
+        let words = maps
+            .into_iter()
+            .reduce(|all, one| all.iter().zip(one).map(|(all, one)| all & one).collect())?;
         self.cluster.lease_valid().then_some(RegionFree { words })
     }
 
@@ -456,7 +571,11 @@ impl Client {
             }
         }
         for (id, disk) in self.server.disks() {
-            backlog.strides.extend(disk.strides().into_iter().map(|(writer, strides)| ((id, writer), strides)));
+            backlog.strides.extend(
+                disk.strides()
+                    .into_iter()
+                    .map(|(writer, strides)| ((id, writer), strides)),
+            );
         }
         backlog
     }
@@ -469,37 +588,73 @@ impl Client {
 
 /// The digest of each block of some parts.
 pub(super) fn digests_of(parts: &[Bytes]) -> Vec<Digest> {
-    digests(&Vec::from_iter(parts.iter().flat_map(|part| part.chunks(BLOCK_SIZE))))
+    digests(&Vec::from_iter(
+        parts.iter().flat_map(|part| part.chunks(BLOCK_SIZE)),
+    ))
 }
 
 /// Copies of a mirror on disks that can be reached.
 pub(crate) fn sources(view: &View, mirror: MirrorId) -> Vec<Source> {
     let config = &view.config;
-    let Some(info) = config.mirrors.get(&mirror) else { return Vec::new() };
+    let Some(info) = config.mirrors.get(&mirror) else {
+        return Vec::new();
+    };
     let served = info.members.iter().filter(|m| config.serves(m.disk));
-    served.filter_map(|m| Some(Source { disk: m.disk, node: config.node_of(m.disk)?, state: m.state })).collect()
+    served
+        .filter_map(|m| {
+            Some(Source {
+                disk: m.disk,
+                node: config.node_of(m.disk)?,
+                state: m.state,
+            })
+        })
+        .collect()
 }
 
 /// Whether a mirror waits for an in-sync copy that cannot be reached.
 fn is_blocked(view: &View, mirror: MirrorId) -> bool {
-    let is_away = |copy: &Member| copy.state == MemberState::InSync && !view.config.serves(copy.disk);
-    view.config.mirrors.get(&mirror).is_some_and(|info| info.members.iter().any(is_away))
+    let is_away =
+        |copy: &Member| copy.state == MemberState::InSync && !view.config.serves(copy.disk);
+    view.config
+        .mirrors
+        .get(&mirror)
+        .is_some_and(|info| info.members.iter().any(is_away))
 }
 
 pub(crate) fn facts(view: &View) -> Facts {
     let config = &view.config;
-    let writer = config.nodes.get(&view.me).filter(|_| view.member).map(|n| Writer { node: view.me, incarnation: n.incarnation });
+    let writer = config
+        .nodes
+        .get(&view.me)
+        .filter(|_| view.member)
+        .map(|n| Writer {
+            node: view.me,
+            incarnation: n.incarnation,
+        });
     let mirrors = config.mirrors.keys().map(|id| {
         let reachable = sources(view, *id);
-        let targets = if is_blocked(view, *id) || reachable.iter().all(|s| s.state != MemberState::InSync) {
-            Vec::new()
-        } else {
-            let takes = |s: &&Source| !matches!(s.state, MemberState::Stale { .. });
-            reachable.iter().filter(takes).map(|s| Target { disk: s.disk, node: s.node }).collect()
-        };
+        let targets =
+            if is_blocked(view, *id) || reachable.iter().all(|s| s.state != MemberState::InSync) {
+                Vec::new()
+            } else {
+                let takes = |s: &&Source| !matches!(s.state, MemberState::Stale { .. });
+                reachable
+                    .iter()
+                    .filter(takes)
+                    .map(|s| Target {
+                        disk: s.disk,
+                        node: s.node,
+                    })
+                    .collect()
+            };
         (*id, targets)
     });
-    Facts { epoch: view.epoch(), writer, ready: view.recovered >= Layer::Mirror, mirrors: mirrors.collect() }
+    Facts {
+        epoch: view.epoch(),
+        writer,
+        ready: view.recovered >= Layer::Mirror,
+        mirrors: mirrors.collect(),
+    }
 }
 
 impl Mirrors for Client {
@@ -518,14 +673,23 @@ impl Mirrors for Client {
             self.deletions.check(&view.config);
             let mut bad = None;
             for write in &group.writes {
-                let is_whole = write.data.as_ref().is_none_or(|data| data.len() == write.len as usize * BLOCK_SIZE);
-                assert!(is_whole && write.block.mirror == mirror, "a group's writes are whole blocks of one mirror");
+                let is_whole = write
+                    .data
+                    .as_ref()
+                    .is_none_or(|data| data.len() == write.len as usize * BLOCK_SIZE);
+                assert!(
+                    is_whole && write.block.mirror == mirror,
+                    "a group's writes are whole blocks of one mirror"
+                );
                 let last = BlockNo::new(mirror, write.block.index.saturating_add(write.len - 1));
                 if let Err(e) = Self::check_block(&view, last) {
                     bad = Some(e);
                 }
             }
-            assert!(group.weight() <= WriteGroup::BLOCKS_MAX, "a group is bounded");
+            assert!(
+                group.weight() <= WriteGroup::BLOCKS_MAX,
+                "a group is bounded"
+            );
             bad
         };
         if let Some(error) = bad {
@@ -535,7 +699,11 @@ impl Mirrors for Client {
             return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
         }
         let running = meters::WRITE.begin();
-        let contents: Vec<Bytes> = group.writes.iter().filter_map(|write| write.data.clone()).collect();
+        let contents: Vec<Bytes> = group
+            .writes
+            .iter()
+            .filter_map(|write| write.data.clone())
+            .collect();
         meters::WRITE.moved(count_blocks(&contents) * BLOCK_SIZE);
         let digests = (count_blocks(&contents) < HASH_ASIDE_MIN).then(|| digests_of(&contents));
         let is_hashed = digests.is_some();
@@ -550,7 +718,10 @@ impl Mirrors for Client {
         let lease = self.cluster.lease_valid();
         self.step(|core, out| {
             if writer.is_some() && writer != core.writer().map(|own| own.incarnation) {
-                return out.push(Output::Done(ticket, Err(MirrorError::Fenced { counter: 0 })));
+                return out.push(Output::Done(
+                    ticket,
+                    Err(MirrorError::Fenced { counter: 0 }),
+                ));
             }
             core.submit(mirror, group, digests, ticket, out);
             self.pump_in(core, mirror, lease, out);
@@ -562,7 +733,9 @@ impl Mirrors for Client {
             let client = self.weak.clone();
             tokio::spawn(async move {
                 let digests = digests_of(&contents);
-                let Some(client) = client.upgrade() else { return };
+                let Some(client) = client.upgrade() else {
+                    return;
+                };
                 client.core.lock().hashed(mirror, ticket, digests);
                 client.pump(mirror);
                 client.wake.notify_one();
@@ -574,8 +747,13 @@ impl Mirrors for Client {
         })
     }
 
-    fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
-        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
+    fn read(
+        &self,
+        blocks: Vec<BlockNo>,
+    ) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
+        let Some(client) = self.weak.upgrade() else {
+            return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
+        };
         Box::pin(async move {
             let _running = meters::READ.begin();
             meters::READ.moved(blocks.len() * BLOCK_SIZE);
@@ -583,33 +761,61 @@ impl Mirrors for Client {
         })
     }
 
-    fn refused(&self, mirror: MirrorId, claims: Vec<Ownership>) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
-        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
+    fn refused(
+        &self,
+        mirror: MirrorId,
+        claims: Vec<Ownership>,
+    ) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
+        let Some(client) = self.weak.upgrade() else {
+            return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
+        };
         let asker = super::owners::writer(&self.cluster.view().borrow());
         Box::pin(async move { super::owners::refused(&client, asker, mirror, claims).await })
     }
 
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
-        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
+    fn tags(
+        &self,
+        first: BlockNo,
+        count: u32,
+    ) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
+        let Some(client) = self.weak.upgrade() else {
+            return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
+        };
         Box::pin(async move { client.tags_of(first, count).await })
     }
 
-    fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<crate::api::Newer, MirrorError>> {
+    fn newer(
+        &self,
+        first: BlockNo,
+        counter: u64,
+    ) -> BoxFuture<'_, Result<crate::api::Newer, MirrorError>> {
         Box::pin(self.newer_than(first, counter))
     }
 
     fn compare(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<bool, MirrorError>> {
-        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
-        Box::pin(async move { crate::shell::scrub::compare(&client, first, count.min(TAGS_MAX)).await })
+        let Some(client) = self.weak.upgrade() else {
+            return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
+        };
+        Box::pin(
+            async move { crate::shell::scrub::compare(&client, first, count.min(TAGS_MAX)).await },
+        )
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         Box::pin(async move {
-            let Ok(view) = self.ready().await else { return first };
+            let Ok(view) = self.ready().await else {
+                return first;
+            };
             let mut found = Vec::new();
             for source in self.sources(&view, first.mirror, 0) {
-                let request = Request::SkipEmpty { mirror: first.mirror, first: first.index };
-                let Some((Reply::Index(index), _)) = self.ask(view.epoch(), source.node, source.disk, request).await else {
+                let request = Request::SkipEmpty {
+                    mirror: first.mirror,
+                    first: first.index,
+                };
+                let Some((Reply::Index(index), _)) = self
+                    .ask(view.epoch(), source.node, source.disk, request)
+                    .await
+                else {
                     return first;
                 };
                 found.push(BlockNo::new(first.mirror, index));
@@ -618,14 +824,21 @@ impl Mirrors for Client {
         })
     }
 
-    fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
-        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
+    fn region_free(
+        &self,
+        mirror: MirrorId,
+        region: u32,
+    ) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
+        let Some(client) = self.weak.upgrade() else {
+            return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
+        };
         Box::pin(async move {
             loop {
                 let view = client.ready().await?;
                 let blocks = view.config.mirrors.get(&mirror).map_or(0, |m| m.blocks);
                 if region >= blocks.div_ceil(crate::api::REGION_BLOCKS) {
-                    let block = BlockNo::new(mirror, region.saturating_mul(crate::api::REGION_BLOCKS));
+                    let block =
+                        BlockNo::new(mirror, region.saturating_mul(crate::api::REGION_BLOCKS));
                     return Err(MirrorError::NoSuchBlock { block });
                 }
                 if client.is_known_to_all(&view, mirror).await
@@ -639,30 +852,55 @@ impl Mirrors for Client {
     }
 
     fn space(&self, mirror: MirrorId) -> BoxFuture<'static, Result<Space, MirrorError>> {
-        let Some(client) = self.weak.upgrade() else { return Box::pin(std::future::ready(Err(MirrorError::Shutdown))) };
+        let Some(client) = self.weak.upgrade() else {
+            return Box::pin(std::future::ready(Err(MirrorError::Shutdown)));
+        };
         Box::pin(async move {
             let accept = |reply| match reply {
                 Reply::Space(space) => Some(space),
                 _ => None,
             };
-            client.ask_any(mirror, Client::reachable, || Request::Space { mirror }, accept).await
+            client
+                .ask_any(
+                    mirror,
+                    Client::reachable,
+                    || Request::Space { mirror },
+                    accept,
+                )
+                .await
         })
     }
 
     fn free_counts(&self, mirrors: Vec<MirrorId>) -> BoxFuture<'_, Option<Vec<(MirrorId, u64)>>> {
         Box::pin(async move {
-            let view = self.ready().await.ok().filter(|view| view.config.level >= Level::SHORTCUTS)?;
+            let view = self
+                .ready()
+                .await
+                .ok()
+                .filter(|view| view.config.level >= Level::SHORTCUTS)?;
             let mut by_node: VecMap<NodeId, Vec<(MirrorId, DiskId)>> = VecMap::new();
             for mirror in mirrors {
                 let source = *self.reachable(&view, mirror, 0).first()?;
-                by_node.entry(source.node).or_default().push((mirror, source.disk));
+                by_node
+                    .entry(source.node)
+                    .or_default()
+                    .push((mirror, source.disk));
             }
             let ask = |(node, copies): (&NodeId, &Vec<_>)| -> BoxFuture<'_, _> {
-                Box::pin(self.ask(view.epoch(), *node, DiskId(0), Request::CountFree(copies.clone())))
+                Box::pin(self.ask(
+                    view.epoch(),
+                    *node,
+                    DiskId(0),
+                    Request::CountFree(copies.clone()),
+                ))
             };
             let asked: Vec<_> = by_node.iter().map(ask).collect();
             let mut all = Vec::new();
-            for (reply, copies) in parallel(usize::MAX, asked).await.into_iter().zip(by_node.into_values()) {
+            for (reply, copies) in parallel(usize::MAX, asked)
+                .await
+                .into_iter()
+                .zip(by_node.into_values())
+            {
                 match reply? {
                     (Reply::Counts(counts), _) if counts.len() == copies.len() => {
                         all.extend(copies.into_iter().map(|(mirror, _)| mirror).zip(counts));
@@ -675,7 +913,10 @@ impl Mirrors for Client {
     }
 
     fn witness(&self, seen: u64) -> u64 {
-        self.server.clock.fetch_max(seen, Ordering::AcqRel).max(seen)
+        self.server
+            .clock
+            .fetch_max(seen, Ordering::AcqRel)
+            .max(seen)
     }
 
     fn clock(&self) -> u64 {

@@ -1,13 +1,14 @@
-//! The copy of the configuration that each disk carries. With it, the disks alone are enough to check a stopped cluster or to
-//! recover its data.
+//! The copy of the configuration that each disk carries. With it, the disks alone are enough to
+//! check a stopped cluster or to recover its data.
 //!
 //! ```text
 //! the two halves of the blocks between the labels and the log, written one after the other; the higher valid number wins
 //!   magic "PULSARCF" | format u32 | length u32 | number u64 | blake3 of the rest (32) | configuration (postcard)
 //! ```
 //!
-//! Invariants: a cluster never reads it while it runs. People and checks of stopped clusters use it, and so does a daemon that
-//! starts without its Raft state. A torn write is detected by its checksum and leaves the other copy intact.
+//! Invariants: a cluster never reads it while it runs. People and checks of stopped clusters use
+//! it, and so does a daemon that starts without its Raft state. A torn write is detected by its
+//! checksum and leaves the other copy intact.
 //!
 //! Excludes: when a node writes it (`config_sync`), and everything else on the disk (`format`).
 
@@ -29,12 +30,18 @@ const FIRST: u64 = 2;
 
 /// The number of blocks that a disk has for one copy.
 async fn free_space(device: &dyn BlockDevice) -> u64 {
-    (read_label(device).await.map_or(LOG_START, |label| label.geometry.log_start) - FIRST) / 2
+    (read_label(device)
+        .await
+        .map_or(LOG_START, |label| label.geometry.log_start)
+        - FIRST)
+        / 2
 }
 
 /// Encodes a copy. Returns `None` if it needs more than `free_space` blocks.
 pub fn encode(config: &Config, number: u64, free_space: u64) -> Option<Bytes> {
-    let body = config.append_sections(postcard::to_allocvec(config).ok()?).ok()?;
+    let body = config
+        .append_sections(postcard::to_allocvec(config).ok()?)
+        .ok()?;
     let blocks = (HEADER_BYTES + body.len()).div_ceil(BLOCK_SIZE);
     if blocks as u64 > free_space {
         return None;
@@ -70,10 +77,14 @@ pub fn decode(bytes: &[u8]) -> Option<(u64, Config)> {
             config
         }
     };
-    Some((u64::from_le_bytes(header.get(16..24)?.try_into().ok()?), config))
+    Some((
+        u64::from_le_bytes(header.get(16..24)?.try_into().ok()?),
+        config,
+    ))
 }
 
-/// Reads the newest configuration that a disk carries, with its number. Returns `None` if there is none.
+/// Reads the newest configuration that a disk carries, with its number. Returns `None` if there is
+/// none.
 ///
 /// # Errors
 /// If a copy cannot be read, and the disk has no other one.
@@ -87,33 +98,55 @@ pub fn read(device: &dyn BlockDevice) -> BoxFuture<'_, io::Result<Option<(u64, C
                 Err(e) => unreadable = Some(e),
             }
         }
-        match (found.into_iter().max_by_key(|(number, _)| *number), unreadable) {
+        match (
+            found.into_iter().max_by_key(|(number, _)| *number),
+            unreadable,
+        ) {
             (None, Some(e)) => Err(e),
             (newest, _) => Ok(newest),
         }
     })
 }
 
-/// A copy with its number. One that was never written is `None`, and a damaged one is the error `InvalidData`.
+/// A copy with its number. One that was never written is `None`, and a damaged one is the error
+/// `InvalidData`.
 type ReadCopy = io::Result<Option<(u64, Config)>>;
 
 /// Reads both copies.
 pub fn read_both(device: &dyn BlockDevice) -> BoxFuture<'_, [ReadCopy; 2]> {
     Box::pin(async move {
         let free_space = free_space(device).await;
-        [read_copy(device, FIRST, free_space).await, read_copy(device, FIRST + free_space, free_space).await]
+        [
+            read_copy(device, FIRST, free_space).await,
+            read_copy(device, FIRST + free_space, free_space).await,
+        ]
     })
 }
 
-async fn read_copy(device: &dyn BlockDevice, place: u64, free_space: u64) -> io::Result<Option<(u64, Config)>> {
+async fn read_copy(
+    device: &dyn BlockDevice,
+    place: u64,
+    free_space: u64,
+) -> io::Result<Option<(u64, Config)>> {
     let head = device.read(place, 1).await?;
     if head.iter().all(|byte| *byte == 0) {
         return Ok(None);
     }
-    let length = head.get(12..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u32::from_le_bytes(*bytes));
-    let blocks = (HEADER_BYTES + length as usize).div_ceil(BLOCK_SIZE).min(free_space as usize);
-    let found = decode(&if blocks > 1 { device.read(place, blocks).await? } else { head });
-    found.map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    let length = head
+        .get(12..)
+        .and_then(<[u8]>::first_chunk)
+        .map_or(0, |bytes| u32::from_le_bytes(*bytes));
+    let blocks = (HEADER_BYTES + length as usize)
+        .div_ceil(BLOCK_SIZE)
+        .min(free_space as usize);
+    let found = decode(&if blocks > 1 {
+        device.read(place, blocks).await?
+    } else {
+        head
+    });
+    found
+        .map(Some)
+        .ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// Whether a disk has space for a copy of this configuration.
@@ -121,7 +154,8 @@ pub fn has_space<'a>(device: &'a dyn BlockDevice, config: &'a Config) -> BoxFutu
     Box::pin(async move { encode(config, 0, free_space(device).await).is_some() })
 }
 
-/// Writes a configuration, or skips it if it is too large. Both copies get it, so that one bad sector brings back no older one.
+/// Writes a configuration, or skips it if it is too large. Both copies get it, so that one bad
+/// sector brings back no older one.
 ///
 /// # Errors
 /// If the disk cannot be read or written.
@@ -139,18 +173,29 @@ pub(crate) struct Carried {
 impl Carried {
     pub(crate) async fn read(device: &dyn BlockDevice) -> io::Result<Carried> {
         let (number, config) = read(device).await?.unzip();
-        Ok(Carried { free_space: free_space(device).await, number: number.unwrap_or(0), config })
+        Ok(Carried {
+            free_space: free_space(device).await,
+            number: number.unwrap_or(0),
+            config,
+        })
     }
 
-    pub(crate) async fn replace(&mut self, device: &dyn BlockDevice, config: &Config) -> io::Result<()> {
+    pub(crate) async fn replace(
+        &mut self,
+        device: &dyn BlockDevice,
+        config: &Config,
+    ) -> io::Result<()> {
         for number in [self.number + 1, self.number + 2] {
             let Some(bytes) = encode(config, number, self.free_space) else {
                 tracing::warn!(
-                    "the configuration is too large to store on the disks as well; offline checks will need the state directory"
+                    "the configuration is too large to store on the disks as well; offline checks \
+                     will need the state directory"
                 );
                 return Ok(());
             };
-            device.write(FIRST + number % 2 * self.free_space, vec![bytes]).await?;
+            device
+                .write(FIRST + number % 2 * self.free_space, vec![bytes])
+                .await?;
             device.flush().await?;
             self.number = number;
         }
@@ -174,8 +219,17 @@ mod tests {
         for (epoch, damaged) in (1..=4).zip([0, 0, 1, 1]) {
             config.epoch = cluster::Epoch(epoch);
             write(&device, &config).await.unwrap();
-            device.write(FIRST + damaged * free_space(&device).await, vec![Bytes::from(vec![7; BLOCK_SIZE])]).await.unwrap();
-            assert_eq!(read(&device).await.unwrap().map(|(_, found)| found), Some(config.clone()));
+            device
+                .write(
+                    FIRST + damaged * free_space(&device).await,
+                    vec![Bytes::from(vec![7; BLOCK_SIZE])],
+                )
+                .await
+                .unwrap();
+            assert_eq!(
+                read(&device).await.unwrap().map(|(_, found)| found),
+                Some(config.clone())
+            );
         }
     }
 
@@ -193,10 +247,21 @@ mod tests {
         let device = crate::testing::SimDisk::new(1 << 18, 1);
         crate::format_disk(&device, [1; 16], [2; 16]).await.unwrap();
         let mut config = test_config(3, 2, 1 << 18);
-        let (disk, mirror) = (config.disks.values().next().unwrap().clone(), config.mirrors.values().next().unwrap().clone());
-        config.disks.extend((10..1010).map(|id| (cluster::DiskId(id), disk.clone())));
-        config.mirrors.extend((10..8010).map(|id| (cluster::MirrorId(id), mirror.clone())));
-        config.mirrors.values_mut().flat_map(|mirror| &mut mirror.members).for_each(|copy| copy.base = 1 << 33);
+        let (disk, mirror) = (
+            config.disks.values().next().unwrap().clone(),
+            config.mirrors.values().next().unwrap().clone(),
+        );
+        config
+            .disks
+            .extend((10..1010).map(|id| (cluster::DiskId(id), disk.clone())));
+        config
+            .mirrors
+            .extend((10..8010).map(|id| (cluster::MirrorId(id), mirror.clone())));
+        config
+            .mirrors
+            .values_mut()
+            .flat_map(|mirror| &mut mirror.members)
+            .for_each(|copy| copy.base = 1 << 33);
         for number in [2, 4] {
             write(&device, &config).await.unwrap();
             assert!(read(&device).await.unwrap() == Some((number, config.clone())));

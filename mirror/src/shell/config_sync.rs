@@ -1,10 +1,14 @@
-//! Keeps the disks' copies of the configuration current, and lets those wait who depend on a change.
+//! Keeps the disks' copies of the configuration current, and lets those wait who depend on a
+//! change.
 //!
-//! If all nodes lose their Raft state, the cluster continues from these copies. A change that no disk carries is then undone.
+//! If all nodes lose their Raft state, the cluster continues from these copies. A change that no
+//! disk carries is then undone.
 //!
 //! Invariants:
-//! - A disk takes part in an epoch, gets blocks of a new mirror, or clears an area only after it carries that change.
-//! - A node sends no write while it knows of a deleted snapshot that the disks still list. The write would not keep its blocks.
+//! - A disk takes part in an epoch, gets blocks of a new mirror, or clears an area only after it
+//!   carries that change.
+//! - A node sends no write while it knows of a deleted snapshot that the disks still list. The
+//!   write would not keep its blocks.
 //! - No wait outlasts a disk that has failed, does not respond or lacks space.
 //! - A node that replays its log never replaces a later configuration on its disks.
 //!
@@ -27,16 +31,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The pause between two writes that no caller waits for. Changes come in bursts when copies catch up.
+/// The pause between two writes that no caller waits for. Changes come in bursts when copies catch
+/// up.
 const PAUSE: Duration = Duration::from_millis(250);
-/// After this time, one disk with the change is enough. `pulsar recover` then finds that its configuration is the newest.
+/// After this time, one disk with the change is enough. `pulsar recover` then finds that its
+/// configuration is the newest.
 const ALL_DISKS_MAX: Duration = Duration::from_secs(3);
 
 /// The progress of the task that writes one disk's copy.
 pub(crate) struct Rounds {
     /// The number of callers that have asked for a round.
     asked: watch::Sender<u64>,
-    /// The number of callers that the last round has served, and whether the disk then carried the configuration.
+    /// The number of callers that the last round has served, and whether the disk then carried the
+    /// configuration.
     served: watch::Sender<(u64, bool)>,
 }
 
@@ -45,7 +52,10 @@ const NO_TASK: (u64, bool) = (u64::MAX, false);
 
 impl Default for Rounds {
     fn default() -> Rounds {
-        Rounds { asked: watch::Sender::new(0), served: watch::Sender::new(NO_TASK) }
+        Rounds {
+            asked: watch::Sender::new(0),
+            served: watch::Sender::new(NO_TASK),
+        }
     }
 }
 
@@ -58,8 +68,8 @@ impl Drop for Running {
     }
 }
 
-/// Writes each new configuration to a disk. The task never gives a write up: only a write that has waited for space tells the
-/// disk that there is space again.
+/// Writes each new configuration to a disk. The task never gives a write up: only a write that has
+/// waited for space tells the disk that there is space again.
 pub(crate) fn follow(disk: Arc<Disk>, mut views: watch::Receiver<Arc<View>>, tasks: &Tasks) {
     let mut asked = disk.rounds.asked.subscribe();
     disk.rounds.served.send_replace((0, false));
@@ -72,10 +82,16 @@ pub(crate) fn follow(disk: Arc<Disk>, mut views: watch::Receiver<Arc<View>>, tas
             let wanted = Some((view.member, view.config.clone()));
             if last != wanted {
                 let stored = store(&*disk.device(), carried, &view).await;
-                carried = stored.inspect_err(|e| tracing::warn!("cannot write the configuration to a disk: {e}")).ok();
+                carried = stored
+                    .inspect_err(|e| {
+                        tracing::warn!("cannot write the configuration to a disk: {e}")
+                    })
+                    .ok();
                 last = wanted;
             }
-            disk.rounds.served.send_replace((callers, carried.is_some()));
+            disk.rounds
+                .served
+                .send_replace((callers, carried.is_some()));
             let changed = async {
                 tokio::time::sleep(PAUSE).await;
                 views.changed().await
@@ -90,13 +106,19 @@ pub(crate) fn follow(disk: Arc<Disk>, mut views: watch::Receiver<Arc<View>>, tas
 }
 
 /// Only a member knows that its configuration is current.
-async fn store(device: &dyn BlockDevice, carried: Option<Carried>, View { config, member, .. }: &View) -> io::Result<Carried> {
+async fn store(
+    device: &dyn BlockDevice,
+    carried: Option<Carried>,
+    View { config, member, .. }: &View,
+) -> io::Result<Carried> {
     let mut carried = match carried {
         Some(carried) => carried,
         None => Carried::read(device).await?,
     };
     let is_needed = match &carried.config {
-        Some(kept) if kept.cluster == config.cluster => *kept != **config && (*member || kept.rank() < config.rank()),
+        Some(kept) if kept.cluster == config.cluster => {
+            *kept != **config && (*member || kept.rank() < config.rank())
+        }
         _ => config.epoch.0 > 0,
     };
     if is_needed {
@@ -105,9 +127,11 @@ async fn store(device: &dyn BlockDevice, carried: Option<Carried>, View { config
     Ok(carried)
 }
 
-/// Waits until a disk carries the configuration that this node knows now. Returns false if the disk cannot take it.
+/// Waits until a disk carries the configuration that this node knows now. Returns false if the disk
+/// cannot take it.
 pub(crate) async fn on_disk(disk: &Disk) -> bool {
-    let (mut served, mut condition, mut caller) = (disk.rounds.served.subscribe(), disk.condition(), 0);
+    let (mut served, mut condition, mut caller) =
+        (disk.rounds.served.subscribe(), disk.condition(), 0);
     disk.rounds.asked.send_modify(|asked| {
         *asked += 1;
         caller = *asked;
@@ -120,19 +144,29 @@ pub(crate) async fn on_disk(disk: &Disk) -> bool {
     served.borrow().1
 }
 
-/// Like [`on_disk`], for all disks here that the cluster uses. Returns the number of those that carry the configuration.
+/// Like [`on_disk`], for all disks here that the cluster uses. Returns the number of those that
+/// carry the configuration.
 pub(crate) async fn on_own_disks(server: &Server) -> u32 {
     let (config, mut disks) = (server.view().config.clone(), server.disks());
     disks.retain(|(id, _)| config.disks.get(id).is_none_or(|disk| !disk.is_out()));
-    let waits = disks.iter().map(|(_, disk)| -> BoxFuture<'_, bool> { Box::pin(on_disk(disk)) });
-    parallel(usize::MAX, waits.collect()).await.into_iter().map(u32::from).sum()
+    let waits = disks
+        .iter()
+        .map(|(_, disk)| -> BoxFuture<'_, bool> { Box::pin(on_disk(disk)) });
+    parallel(usize::MAX, waits.collect())
+        .await
+        .into_iter()
+        .map(u32::from)
+        .sum()
 }
 
 /// Waits until the disks of all nodes carry the configuration that this node knows now.
 pub(crate) async fn on_all_disks(client: &Client) {
     let config = client.cluster.view().borrow().config.clone();
     let (position, carried) = (client.cluster.position(), Notify::new());
-    let others = config.up().into_iter().filter(|node| *node != client.me && config.level >= Level::REVISIONS);
+    let others = config
+        .up()
+        .into_iter()
+        .filter(|node| *node != client.me && config.level >= Level::REVISIONS);
     let waits = others.chain([client.me]).map(|node| -> BoxFuture<'_, ()> {
         let carried = &carried;
         Box::pin(async move {
@@ -151,14 +185,23 @@ pub(crate) async fn on_all_disks(client: &Client) {
     }
 }
 
-/// Returns the number of a node's disks that certainly carry the configuration at a position of the log.
+/// Returns the number of a node's disks that certainly carry the configuration at a position of the
+/// log.
 async fn on_disks_of(client: &Client, node: NodeId, position: u64) -> u32 {
     loop {
         let config = client.cluster.view().borrow().config.clone();
         if node != client.me && !config.up().contains(&node) {
             return 0;
         }
-        match client.ask(config.epoch, node, DiskId(0), Request::Knows(MirrorId(0), Some(position))).await {
+        match client
+            .ask(
+                config.epoch,
+                node,
+                DiskId(0),
+                Request::Knows(MirrorId(0), Some(position)),
+            )
+            .await
+        {
             Some((Reply::Index(disks), _)) => return disks,
             // Version 0.2.0 replies at once.
             Some((Reply::Written, _)) => return 0,
@@ -177,7 +220,10 @@ pub(crate) struct Deletions {
 }
 
 fn deletes_more(config: &Config, than: &Config) -> bool {
-    config.snapshots.iter().any(|(fs, snapshots)| snapshots.deleted > than.snapshots_of(*fs).deleted)
+    config
+        .snapshots
+        .iter()
+        .any(|(fs, snapshots)| snapshots.deleted > than.snapshots_of(*fs).deleted)
 }
 
 impl Deletions {
@@ -201,7 +247,10 @@ impl Deletions {
             let config = views.borrow().config.clone();
             on_all_disks(client).await;
             let mut carried = self.carried.lock();
-            self.is_holding.store(deletes_more(&views.borrow().config, &config), Ordering::Release);
+            self.is_holding.store(
+                deletes_more(&views.borrow().config, &config),
+                Ordering::Release,
+            );
             *carried = config;
         }
     }

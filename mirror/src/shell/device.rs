@@ -1,11 +1,11 @@
 //! `FileDevice`: a file or a block device as a disk.
 //!
-//! It uses O_DIRECT if the file system allows that, otherwise ordinary I/O. `flush` is fdatasync in both cases. Some
-//! threads do the reads and others the writes, so that a flush never waits behind reads. This is the only type of the
-//! crate that uses threads and the operating system.
+//! It uses O_DIRECT if the file system allows that, otherwise ordinary I/O. `flush` is fdatasync in
+//! both cases. Some threads do the reads and others the writes, so that a flush never waits behind
+//! reads. This is the only type of the crate that uses threads and the operating system.
 //!
-//! These threads allocate no buffers. The allocator keeps pages for each thread and each size, and a sleeping thread never gives
-//! them back. That would cost some hundred MiB for each disk.
+//! These threads allocate no buffers. The allocator keeps pages for each thread and each size, and
+//! a sleeping thread never gives them back. That would cost some hundred MiB for each disk.
 //!
 //! Excludes: error handling (`patient`, `disk`).
 
@@ -30,11 +30,13 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// Maximum number of small reads in flight.
 const READERS: usize = 16;
-/// The same for large reads. More would overtake each other, and a hard disk would seek between them.
+/// The same for large reads. More would overtake each other, and a hard disk would seek between
+/// them.
 const STREAMERS: usize = 2;
 /// A read of this many blocks counts as large.
 const STREAM_BLOCKS: usize = 64;
-/// Maximum number of writes and flushes in flight. `disk` never needs more, so none waits here for others.
+/// Maximum number of writes and flushes in flight. `disk` never needs more, so none waits here for
+/// others.
 const WRITERS: usize = 10;
 /// Indices into `FileDevice::lanes`.
 const READ: usize = 0;
@@ -42,7 +44,8 @@ const STREAM: usize = 1;
 const WRITE: usize = 2;
 /// Maximum number of parts in one system call (`IOV_MAX`).
 const SLICES_MAX: usize = 1024;
-/// Maximum time that dropping a device waits for calls in flight. A disk that hangs must not block its owner.
+/// Maximum time that dropping a device waits for calls in flight. A disk that hangs must not block
+/// its owner.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 type Job = Box<dyn FnOnce(&File) + Send>;
@@ -51,28 +54,44 @@ type Job = Box<dyn FnOnce(&File) + Send>;
 struct Lane {
     /// Sending never blocks. `free` limits the number of jobs in the channel.
     jobs: mpsc::Sender<Job>,
-    /// One permit for each thread. Callers wait for a permit, and so never block a thread of the runtime.
+    /// One permit for each thread. Callers wait for a permit, and so never block a thread of the
+    /// runtime.
     free: Arc<Semaphore>,
 }
 
 impl Lane {
     /// Starts the threads. `open` is dropped once the last thread has closed the file.
-    fn start(name: &str, threads: usize, file: &Arc<File>, open: &mpsc::Sender<()>) -> io::Result<Lane> {
+    fn start(
+        name: &str,
+        threads: usize,
+        file: &Arc<File>,
+        open: &mpsc::Sender<()>,
+    ) -> io::Result<Lane> {
         let (jobs, queue) = mpsc::channel::<Job>();
         let queue = Arc::new(Mutex::new(queue));
         for i in 0..threads {
             let (file, queue, open) = (Arc::clone(file), Arc::clone(&queue), open.clone());
-            std::thread::Builder::new().name(format!("{name}-{i}")).spawn(move || {
-                // A thread holds the lock while it waits for a job. The others wait for the lock, and each gets the next job.
-                while let Ok(job) = queue.lock().map_err(|_| mpsc::RecvError).and_then(|queue| queue.recv()) {
-                    job(&file);
-                }
-                // The device was dropped. `open` must be dropped after the file.
-                drop(file);
-                drop(open);
-            })?;
+            std::thread::Builder::new()
+                .name(format!("{name}-{i}"))
+                .spawn(move || {
+                    // A thread holds the lock while it waits for a job. The others wait for the
+                    // lock, and each gets the next job.
+                    while let Ok(job) = queue
+                        .lock()
+                        .map_err(|_| mpsc::RecvError)
+                        .and_then(|queue| queue.recv())
+                    {
+                        job(&file);
+                    }
+                    // The device was dropped. `open` must be dropped after the file.
+                    drop(file);
+                    drop(open);
+                })?;
         }
-        Ok(Lane { jobs, free: Arc::new(Semaphore::new(threads)) })
+        Ok(Lane {
+            jobs,
+            free: Arc::new(Semaphore::new(threads)),
+        })
     }
 }
 
@@ -82,9 +101,11 @@ pub struct FileDevice {
     blocks: u64,
     direct: bool,
     sector_bytes: Option<usize>,
-    /// Two lanes for reads, and one for writes and flushes. `None` only while the device is being dropped.
+    /// Two lanes for reads, and one for writes and flushes. `None` only while the device is being
+    /// dropped.
     lanes: Option<[Lane; 3]>,
-    /// Whether a flush has failed permanently. The kernel reports a loss only once, so every later flush must report it again.
+    /// Whether a flush has failed permanently. The kernel reports a loss only once, so every later
+    /// flush must report it again.
     has_lost: Arc<AtomicBool>,
     /// Disconnected once all threads have closed the file.
     closed: Mutex<mpsc::Receiver<()>>,
@@ -97,11 +118,20 @@ impl FileDevice {
     /// # Errors
     /// If the file exists, or cannot be created.
     pub fn create(path: impl AsRef<Path>, bytes: u64) -> io::Result<FileDevice> {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
         file.set_len(bytes / BLOCK_SIZE as u64 * BLOCK_SIZE as u64)?;
         file.sync_all()?;
         // The file's name must survive a power failure as well.
-        let parent = path.as_ref().parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let parent = path
+            .as_ref()
+            .parent()
+            .filter(|p| !p.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
         File::open(parent)?.sync_all()?;
         Self::open(path)
     }
@@ -114,7 +144,8 @@ impl FileDevice {
         Self::open_with(path, true)
     }
 
-    /// Opens a file or a block device for reading only. Takes no lock: this is for checks of a stopped cluster's disks.
+    /// Opens a file or a block device for reading only. Takes no lock: this is for checks of a
+    /// stopped cluster's disks.
     ///
     /// # Errors
     /// If it cannot be opened.
@@ -126,16 +157,27 @@ impl FileDevice {
         let path = path.as_ref().to_path_buf();
         let kind = std::fs::metadata(&path)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "neither a regular file nor a block device"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "neither a regular file nor a block device",
+            ));
         }
         let mut options = OpenOptions::new();
         options.read(true).write(write);
         // O_EXCL makes the kernel refuse a block device that is mounted or in use.
-        let exclusive = if kind.is_block_device() && write { nix::libc::O_EXCL } else { 0 };
-        let direct = match options.clone().custom_flags(nix::libc::O_DIRECT | exclusive).open(&path) {
+        let exclusive = if kind.is_block_device() && write {
+            nix::libc::O_EXCL
+        } else {
+            0
+        };
+        let direct = match options
+            .clone()
+            .custom_flags(nix::libc::O_DIRECT | exclusive)
+            .open(&path)
+        {
             Ok(file) => Some(file).filter(works),
-            // Do not try again without O_DIRECT. That could succeed by chance, and the disk would be slow for as long as
-            // it is open.
+            // Do not try again without O_DIRECT. That could succeed by chance, and the disk would
+            // be slow for as long as it is open.
             Err(e) if e.kind() == io::ErrorKind::ResourceBusy => return Err(in_use(&path)),
             Err(_) => None,
         };
@@ -144,8 +186,8 @@ impl FileDevice {
             Some(file) => file,
             None => options.custom_flags(exclusive).open(&path)?,
         };
-        // O_EXCL is enough for a block device. A lock would interfere with udev, which locks each device that it
-        // examines, and gives up if a device stays locked.
+        // O_EXCL is enough for a block device. A lock would interfere with udev, which locks each
+        // device that it examines, and gives up if a device stays locked.
         let lock = if write && kind.is_file() {
             // The lock belongs to the open file, which the clone shares.
             let held = Flock::lock(file.try_clone()?, FlockArg::LockExclusiveNonblock);
@@ -184,7 +226,8 @@ impl FileDevice {
         &self.path
     }
 
-    /// The size of its sectors in bytes, if that exceeds a block. A torn write can then damage the block's neighbours.
+    /// The size of its sectors in bytes, if that exceeds a block. A torn write can then damage the
+    /// block's neighbours.
     pub fn large_sectors(&self) -> Option<usize> {
         self.sector_bytes.filter(|bytes| *bytes > BLOCK_SIZE)
     }
@@ -197,7 +240,8 @@ impl FileDevice {
         self.run_prepared(lane, || job)
     }
 
-    /// Like `run`, for a job that needs buffers. The caller's task builds it once a thread is free, so waiting jobs have none.
+    /// Like `run`, for a job that needs buffers. The caller's task builds it once a thread is free,
+    /// so waiting jobs have none.
     fn run_prepared<T: Send + 'static, J: FnOnce(&File) -> io::Result<T> + Send + 'static>(
         &self,
         lane: usize,
@@ -205,12 +249,20 @@ impl FileDevice {
     ) -> BoxFuture<'_, io::Result<T>> {
         Box::pin(async move {
             let ended = || io::Error::other("the disk's threads have ended");
-            let lane = self.lanes.as_ref().map(|lanes| &lanes[lane]).ok_or_else(ended)?;
-            let place = Arc::clone(&lane.free).acquire_owned().await.map_err(|_| ended())?;
+            let lane = self
+                .lanes
+                .as_ref()
+                .map(|lanes| &lanes[lane])
+                .ok_or_else(ended)?;
+            let place = Arc::clone(&lane.free)
+                .acquire_owned()
+                .await
+                .map_err(|_| ended())?;
             let (job, (tx, rx)) = (prepare(), oneshot::channel());
             let job: Job = Box::new(move |file| {
                 let done = job(file);
-                // Release the permit before the caller gets the result, and even if the caller has gone.
+                // Release the permit before the caller gets the result, and even if the caller has
+                // gone.
                 drop(place);
                 let _ = tx.send(done);
             });
@@ -233,7 +285,10 @@ impl FileDevice {
             let parts = aligned(&parts);
             move |file: &File| {
                 if !length.is_multiple_of(BLOCK_SIZE) {
-                    return Err(io::Error::new(io::ErrorKind::InvalidInput, "not whole blocks"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::InvalidInput,
+                        "not whole blocks",
+                    ));
                 }
                 let running = meters::WRITE.begin();
                 meters::WRITE.moved(length);
@@ -263,13 +318,17 @@ impl FileDevice {
     fn check(&self, at: u64, count: u64) -> io::Result<u64> {
         match at.checked_add(count) {
             Some(end) if end <= self.blocks => Ok(at * BLOCK_SIZE as u64),
-            _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "beyond the end of the disk")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "beyond the end of the disk",
+            )),
         }
     }
 }
 
 impl Drop for FileDevice {
-    /// Waits until the file is closed. Only then can a block device be opened again, even by this process.
+    /// Waits until the file is closed. Only then can a block device be opened again, even by this
+    /// process.
     fn drop(&mut self) {
         self.lanes = None;
         if let Ok(closed) = self.closed.lock() {
@@ -279,15 +338,27 @@ impl Drop for FileDevice {
     }
 }
 
-/// Direct I/O needs aligned memory, and only the buffers of streams are aligned. So this copies the other parts.
+/// Direct I/O needs aligned memory, and only the buffers of streams are aligned. So this copies the
+/// other parts.
 fn aligned(parts: &[Bytes]) -> Vec<Bytes> {
-    if parts.iter().any(|part| !part.len().is_multiple_of(BLOCK_SIZE)) {
+    if parts
+        .iter()
+        .any(|part| !part.len().is_multiple_of(BLOCK_SIZE))
+    {
         return vec![Buffer::joined(parts).freeze()];
     }
     let is_aligned = |part: &Bytes| part.as_ptr().addr().is_multiple_of(BLOCK_SIZE);
-    let groups = parts.chunk_by(|a, b| !is_aligned(a) && !is_aligned(b)).flat_map(|parts| poolable(parts, Bytes::len));
+    let groups = parts
+        .chunk_by(|a, b| !is_aligned(a) && !is_aligned(b))
+        .flat_map(|parts| poolable(parts, Bytes::len));
     groups
-        .map(|group| if is_aligned(&group[0]) && group.len() == 1 { group[0].clone() } else { Buffer::joined(group).freeze() })
+        .map(|group| {
+            if is_aligned(&group[0]) && group.len() == 1 {
+                group[0].clone()
+            } else {
+                Buffer::joined(group).freeze()
+            }
+        })
         .collect()
 }
 
@@ -295,7 +366,11 @@ fn write_parts(file: &File, parts: &[Bytes], mut offset: u64) -> io::Result<()> 
     let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
-        match nix::sys::uio::pwritev(file, &rest[..rest.len().min(SLICES_MAX)], offset.cast_signed()) {
+        match nix::sys::uio::pwritev(
+            file,
+            &rest[..rest.len().min(SLICES_MAX)],
+            offset.cast_signed(),
+        ) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => {
                 IoSlice::advance_slices(&mut rest, written);
@@ -309,15 +384,24 @@ fn write_parts(file: &File, parts: &[Bytes], mut offset: u64) -> io::Result<()> 
 }
 
 fn in_use(path: &Path) -> io::Error {
-    io::Error::new(io::ErrorKind::ResourceBusy, format!("{} is in use (mounted, or opened by another program)", path.display()))
+    io::Error::new(
+        io::ErrorKind::ResourceBusy,
+        format!(
+            "{} is in use (mounted, or opened by another program)",
+            path.display()
+        ),
+    )
 }
 
-/// Returns an error if a file has shrunk. A write past the end of a truncated file succeeds and would hide the loss.
+/// Returns an error if a file has shrunk. A write past the end of a truncated file succeeds and
+/// would hide the loss.
 fn whole(mut file: &File, expected: u64) -> io::Result<()> {
     // After a `stat`, the next write would have to store a new time in the file's inode.
     let found = file.seek(io::SeekFrom::End(0))?;
     if found < expected {
-        let text = format!("somebody cut the file off while it was in use: it has {found} of {expected} bytes");
+        let text = format!(
+            "somebody cut the file off while it was in use: it has {found} of {expected} bytes"
+        );
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
     }
     Ok(())
@@ -328,10 +412,19 @@ fn zero_quickly(file: &File, offset: i64, length: i64) -> io::Result<bool> {
     if file.metadata()?.is_file() {
         // A file must keep its reserved space, so only existing holes count.
         let data = lseek(file, offset, Whence::SeekData);
-        return Ok(data.map_or_else(|error| error == nix::errno::Errno::ENXIO, |data| data >= offset + length));
+        return Ok(data.map_or_else(
+            |error| error == nix::errno::Errno::ENXIO,
+            |data| data >= offset + length,
+        ));
     }
     // On a block device, this mode fails unless the hardware guarantees zeros.
-    Ok(fallocate(file, FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE, offset, length).is_ok())
+    Ok(fallocate(
+        file,
+        FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE,
+        offset,
+        length,
+    )
+    .is_ok())
 }
 
 /// Whether direct reads work. Some file systems accept the flag, but refuse the read.
@@ -349,15 +442,18 @@ impl BlockDevice for FileDevice {
             Ok(offset) => offset,
             Err(e) => return Box::pin(std::future::ready(Err(e))),
         };
-        self.run_prepared(if count >= STREAM_BLOCKS { STREAM } else { READ }, move || {
-            let mut buffer = Buffer::dirty(count * BLOCK_SIZE);
-            move |file: &File| {
-                let _running = meters::READ.begin();
-                meters::READ.moved(count * BLOCK_SIZE);
-                file.read_exact_at(&mut buffer, offset)?;
-                Ok(buffer.freeze())
-            }
-        })
+        self.run_prepared(
+            if count >= STREAM_BLOCKS { STREAM } else { READ },
+            move || {
+                let mut buffer = Buffer::dirty(count * BLOCK_SIZE);
+                move |file: &File| {
+                    let _running = meters::READ.begin();
+                    meters::READ.moved(count * BLOCK_SIZE);
+                    file.read_exact_at(&mut buffer, offset)?;
+                    Ok(buffer.freeze())
+                }
+            },
+        )
     }
 
     fn write(&self, at: u64, parts: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
@@ -369,13 +465,21 @@ impl BlockDevice for FileDevice {
     }
 
     fn zero_quickly(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
-        let (offset, length) = (self.check(at, count), count.saturating_mul(BLOCK_SIZE as u64));
-        let done = self.run(WRITE, move |file| zero_quickly(file, offset?.cast_signed(), length.cast_signed()));
+        let (offset, length) = (
+            self.check(at, count),
+            count.saturating_mul(BLOCK_SIZE as u64),
+        );
+        let done = self.run(WRITE, move |file| {
+            zero_quickly(file, offset?.cast_signed(), length.cast_signed())
+        });
         Box::pin(async { done.await.unwrap_or(false) })
     }
 
     fn discard(&self, at: u64, count: u64) -> BoxFuture<'_, bool> {
-        let (offset, length) = (self.check(at, count), count.saturating_mul(BLOCK_SIZE as u64));
+        let (offset, length) = (
+            self.check(at, count),
+            count.saturating_mul(BLOCK_SIZE as u64),
+        );
         // A slow discard must not take a thread from the log.
         let done = self.run(READ, move |file| storage::discard(file, offset?, length));
         Box::pin(async { done.await.unwrap_or(false) })
@@ -406,7 +510,10 @@ mod tests {
     unsafe impl GlobalAlloc for Counting {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             // The name is small, so its allocation does not come here again.
-            if layout.size() > BLOCK_SIZE && nix::sys::prctl::get_name().is_ok_and(|name| name.to_bytes().starts_with(b"disk-")) {
+            if layout.size() > BLOCK_SIZE
+                && nix::sys::prctl::get_name()
+                    .is_ok_and(|name| name.to_bytes().starts_with(b"disk-"))
+            {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
             // SAFETY: the caller has the same duties.
@@ -426,7 +533,10 @@ mod tests {
         for count in [1, 5, 30, 300] {
             let unaligned = Bytes::from(vec![7; count * BLOCK_SIZE + 1]).slice(1..);
             device.write(0, vec![unaligned.clone()]).await.unwrap();
-            device.write_and_flush(0, vec![unaligned.clone()]).await.unwrap();
+            device
+                .write_and_flush(0, vec![unaligned.clone()])
+                .await
+                .unwrap();
             assert_eq!(device.read(0, count).await.unwrap(), unaligned);
         }
         assert_eq!(BUFFERS.0.load(Ordering::Relaxed), 0);
@@ -438,23 +548,60 @@ mod tests {
         let path = dir.path().join("disk");
         let device = FileDevice::create(&path, 1 << 20).unwrap();
         assert_eq!(device.blocks(), 256);
-        let data = Bytes::from((0..3 * BLOCK_SIZE).map(|i| (i / 7) as u8).collect::<Vec<_>>());
+        let data = Bytes::from(
+            (0..3 * BLOCK_SIZE)
+                .map(|i| (i / 7) as u8)
+                .collect::<Vec<_>>(),
+        );
         // Parts that are not aligned in memory.
         let odd = Bytes::from([&[0; 3][..], &data].concat()).slice(3..);
-        device.write(5, vec![odd.slice(..BLOCK_SIZE), odd.slice(BLOCK_SIZE..)]).await.unwrap();
+        device
+            .write(5, vec![odd.slice(..BLOCK_SIZE), odd.slice(BLOCK_SIZE..)])
+            .await
+            .unwrap();
         device.flush().await.unwrap();
         assert_eq!(device.read(5, 3).await.unwrap(), data);
-        assert_eq!(device.read(8, 1).await.unwrap(), Bytes::from(vec![0; BLOCK_SIZE]));
+        assert_eq!(
+            device.read(8, 1).await.unwrap(),
+            Bytes::from(vec![0; BLOCK_SIZE])
+        );
         assert!(device.read(255, 2).await.is_err());
-        assert!(device.write(256, vec![data.slice(..BLOCK_SIZE)]).await.is_err());
-        assert!(device.write(u64::MAX, vec![data.slice(..BLOCK_SIZE)]).await.is_err());
+        assert!(
+            device
+                .write(256, vec![data.slice(..BLOCK_SIZE)])
+                .await
+                .is_err()
+        );
+        assert!(
+            device
+                .write(u64::MAX, vec![data.slice(..BLOCK_SIZE)])
+                .await
+                .is_err()
+        );
         assert!(FileDevice::open(&path).is_err(), "in use");
         let reader = FileDevice::open_read_only(&path).unwrap();
         assert_eq!(reader.read(5, 3).await.unwrap(), data);
-        assert!(reader.write(0, vec![data.slice(..BLOCK_SIZE)]).await.is_err());
-        std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(4096).unwrap();
-        device.write(5, vec![data.slice(..BLOCK_SIZE)]).await.unwrap();
-        assert_eq!(device.flush().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "the file was truncated while open");
+        assert!(
+            reader
+                .write(0, vec![data.slice(..BLOCK_SIZE)])
+                .await
+                .is_err()
+        );
+        std::fs::OpenOptions::new()
+            .write(true)
+            .open(&path)
+            .unwrap()
+            .set_len(4096)
+            .unwrap();
+        device
+            .write(5, vec![data.slice(..BLOCK_SIZE)])
+            .await
+            .unwrap();
+        assert_eq!(
+            device.flush().await.unwrap_err().kind(),
+            io::ErrorKind::UnexpectedEof,
+            "the file was truncated while open"
+        );
         drop(device);
         assert!(FileDevice::open(dir.path()).is_err());
         assert!(FileDevice::create(&path, 1).is_err(), "exists");
@@ -467,13 +614,31 @@ mod tests {
             let path = dir.path().join(is_reserved.to_string());
             let device = FileDevice::create(&path, 8 << 20).unwrap();
             if is_reserved {
-                fallocate(OpenOptions::new().write(true).open(&path).unwrap(), FallocateFlags::empty(), 0, 8 << 20).unwrap();
+                fallocate(
+                    OpenOptions::new().write(true).open(&path).unwrap(),
+                    FallocateFlags::empty(),
+                    0,
+                    8 << 20,
+                )
+                .unwrap();
             }
-            device.write_and_flush(0, vec![vec![1; 258 * BLOCK_SIZE].into()]).await.unwrap();
+            device
+                .write_and_flush(0, vec![vec![1; 258 * BLOCK_SIZE].into()])
+                .await
+                .unwrap();
             let space = || std::os::unix::fs::MetadataExt::blocks(&path.metadata().unwrap());
             let before = space();
-            assert_eq!((device.discard(1, 256).await, space() < before), (!is_reserved, !is_reserved));
-            assert_eq!((device.read(0, 1).await.unwrap()[4095], device.read(257, 1).await.unwrap()[0]), (1, 1));
+            assert_eq!(
+                (device.discard(1, 256).await, space() < before),
+                (!is_reserved, !is_reserved)
+            );
+            assert_eq!(
+                (
+                    device.read(0, 1).await.unwrap()[4095],
+                    device.read(257, 1).await.unwrap()[0]
+                ),
+                (1, 1)
+            );
         }
     }
 
@@ -481,7 +646,10 @@ mod tests {
     async fn written_blocks_never_pass_for_zeros() {
         let dir = tempfile::tempdir().unwrap();
         let device = FileDevice::create(dir.path().join("disk"), 64 << 20).unwrap();
-        device.write(5000, vec![vec![1; BLOCK_SIZE].into()]).await.unwrap();
+        device
+            .write(5000, vec![vec![1; BLOCK_SIZE].into()])
+            .await
+            .unwrap();
         assert!(device.zero_quickly(0, 1000).await && device.zero_quickly(9000, 1000).await);
         assert!(!device.zero_quickly(0, 5001).await && !device.zero_quickly(5000, 1).await);
     }

@@ -1,14 +1,17 @@
-//! Runs one disk. A committer makes groups durable in arrival order, many with one flush. A checkpointer
-//! writes them home.
+//! Runs one disk. A committer makes groups durable in arrival order, many with one flush. A
+//! checkpointer writes them home.
 //!
 //! Invariants:
-//! - Groups become durable in the order of `write`. A group is answered only after the flush that covers it.
-//! - The first failed write or flush faults the disk, which then stops writing and serving. If the disk is merely
-//!   full, writes wait (`patient`).
-//! - Contents and tags that cannot be read are damaged. The other copies repair them, if the disk still takes writes.
-//! - A checkpoint has at most `CHECKPOINT_PARALLEL` calls in flight, so that the log waits for no more than these.
-//! - Only the committer appends to the log. Only the checkpointer writes tags, bitmap and logged contents home. Labels
-//!   are written only under `labelling`.
+//! - Groups become durable in the order of `write`. A group is answered only after the flush that
+//!   covers it.
+//! - The first failed write or flush faults the disk, which then stops writing and serving. If the
+//!   disk is merely full, writes wait (`patient`).
+//! - Contents and tags that cannot be read are damaged. The other copies repair them, if the disk
+//!   still takes writes.
+//! - A checkpoint has at most `CHECKPOINT_PARALLEL` calls in flight, so that the log waits for no
+//!   more than these.
+//! - Only the committer appends to the log. Only the checkpointer writes tags, bitmap and logged
+//!   contents home. Labels are written only under `labelling`.
 
 mod discards;
 mod reads;
@@ -40,8 +43,8 @@ const RUN_BLOCKS_MAX: usize = 256;
 const FRESH_PARALLEL: usize = 4;
 /// Number of parallel writes of a checkpoint.
 const CHECKPOINT_PARALLEL: usize = 4;
-/// Maximum number of requests that are served at a time. Further ones wait. A disk that does not respond delays no other
-/// disk's requests.
+/// Maximum number of requests that are served at a time. Further ones wait. A disk that does not
+/// respond delays no other disk's requests.
 const QUESTIONS_MAX: usize = 128;
 /// Interval between checkpoints if nothing requires an earlier one.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(10);
@@ -77,9 +80,9 @@ enum Work {
     Barrier(oneshot::Sender<()>),
 }
 
-/// The queue needs no limit of its own, because its writers may have only so much in flight: `WINDOW_BYTES` and
-/// `WINDOW_GROUPS` (of `client`) per mirror and writer. A full queue could not refuse groups anyway: the groups behind
-/// a refused one would overtake it.
+/// The queue needs no limit of its own, because its writers may have only so much in flight:
+/// `WINDOW_BYTES` and `WINDOW_GROUPS` (of `client`) per mirror and writer. A full queue could not
+/// refuse groups anyway: the groups behind a refused one would overtake it.
 #[derive(Default)]
 struct Queue {
     work: VecDeque<Work>,
@@ -145,7 +148,11 @@ impl Disk {
     }
 
     /// Replays the log of a disk. Gives up if the disk does not respond.
-    pub(crate) async fn replay(device: &Arc<PatientDevice>, expected: Expected, tags_max: usize) -> Result<DiskCore, OpenError> {
+    pub(crate) async fn replay(
+        device: &Arc<PatientDevice>,
+        expected: Expected,
+        tags_max: usize,
+    ) -> Result<DiskCore, OpenError> {
         let replay = async {
             let mut core = open_core(&**device, expected, tags_max).await?;
             upgrade_labels(&**device, core.label()).await?;
@@ -153,7 +160,12 @@ impl Disk {
                 doubt(&**device, &mut core).await?;
             }
             if core.has_torn_record {
-                device.write_and_flush(core.geometry.log_start + core.log().head().pos, vec![vec![0; BLOCK_SIZE].into()]).await?;
+                device
+                    .write_and_flush(
+                        core.geometry.log_start + core.log().head().pos,
+                        vec![vec![0; BLOCK_SIZE].into()],
+                    )
+                    .await?;
             }
             Ok::<_, OpenError>(core)
         };
@@ -167,7 +179,12 @@ impl Disk {
     }
 
     /// Starts the tasks of a disk.
-    pub(crate) fn start(device: Arc<PatientDevice>, mut core: DiskCore, on_news: OnNews, tasks: &Tasks) -> Arc<Disk> {
+    pub(crate) fn start(
+        device: Arc<PatientDevice>,
+        mut core: DiskCore,
+        on_news: OnNews,
+        tasks: &Tasks,
+    ) -> Arc<Disk> {
         let lost = core.take_tags_lost();
         let disk = Arc::new(Disk {
             device,
@@ -204,7 +221,8 @@ impl Disk {
         let checkpointer = Arc::clone(&disk);
         tasks.spawn(async move {
             loop {
-                let _ = tokio::time::timeout(CHECKPOINT_EVERY, checkpointer.checkpoint.notified()).await;
+                let _ = tokio::time::timeout(CHECKPOINT_EVERY, checkpointer.checkpoint.notified())
+                    .await;
                 if checkpointer.is_faulted() {
                     return;
                 }
@@ -235,7 +253,10 @@ impl Disk {
     }
 
     /// See `PatientDevice::leave_out_when_full`.
-    pub(crate) async fn leave_out_when_full<'a>(&self, is_spare: impl Fn() -> cluster::BoxFuture<'a, bool>) {
+    pub(crate) async fn leave_out_when_full<'a>(
+        &self,
+        is_spare: impl Fn() -> cluster::BoxFuture<'a, bool>,
+    ) {
         self.device.leave_out_when_full(is_spare).await;
     }
 
@@ -249,7 +270,8 @@ impl Disk {
         f(&mut self.core.lock())
     }
 
-    /// Marks the disk as permanently failed. All pending calls fail with `Faulted`, and the disk stops serving.
+    /// Marks the disk as permanently failed. All pending calls fail with `Faulted`, and the disk
+    /// stops serving.
     pub(crate) fn fault(&self, why: &io::Error) {
         if self.faulted.swap(true, Ordering::AcqRel) {
             return;
@@ -267,22 +289,29 @@ impl Disk {
         }
         self.released.notify_waiters();
         self.wake.notify_one();
-        (self.on_news)(News::Faulted { why: why.to_string() });
+        (self.on_news)(News::Faulted {
+            why: why.to_string(),
+        });
     }
 
     fn tell_tags_lost(&self, lost: Vec<(u32, String)>) {
         for (block, why) in lost {
             tracing::error!("tag block {block} cannot be read: {why}");
             let first = first_in_tag_block(block);
-            let end = self.with(|c| c.geometry.data_blocks).min(first_in_tag_block(block + 1));
-            (self.on_news)(News::TagsLost { blocks: first..end, why });
+            let end = self
+                .with(|c| c.geometry.data_blocks)
+                .min(first_in_tag_block(block + 1));
+            (self.on_news)(News::TagsLost {
+                blocks: first..end,
+                why,
+            });
         }
     }
 
     // --- writing ---
 
-    /// Queues a group. Calls `done` once the group is durable or refused, but never from within this call. If the disk
-    /// accepts no more work, returns `done` instead.
+    /// Queues a group. Calls `done` once the group is durable or refused, but never from within
+    /// this call. If the disk accepts no more work, returns `done` instead.
     pub(crate) fn write(&self, incoming: Incoming, done: Done) -> Result<(), Done> {
         let mut queue = self.queue.lock();
         if queue.closed {
@@ -297,12 +326,30 @@ impl Disk {
         Ok(())
     }
 
-    /// For each writer, a number that grows from call to call while its groups wait here, and the device works.
+    /// For each writer, a number that grows from call to call while its groups wait here, and the
+    /// device works.
     pub(crate) fn strides(&self) -> VecMap<NodeId, u64> {
-        let (changes, Queue { work, committing, strides, .. }) = (self.device.changes(), &mut *self.queue.lock());
-        let queued =
-            work.iter().filter_map(|work| if let Work::Log(group, _) = work { Some(group.head.writer.node) } else { None });
-        strides.extend(queued.chain(committing.iter().copied()).map(|writer| (writer, changes)));
+        let (
+            changes,
+            Queue {
+                work,
+                committing,
+                strides,
+                ..
+            },
+        ) = (self.device.changes(), &mut *self.queue.lock());
+        let queued = work.iter().filter_map(|work| {
+            if let Work::Log(group, _) = work {
+                Some(group.head.writer.node)
+            } else {
+                None
+            }
+        });
+        strides.extend(
+            queued
+                .chain(committing.iter().copied())
+                .map(|writer| (writer, changes)),
+        );
         strides.clone()
     }
 
@@ -327,7 +374,11 @@ impl Disk {
             let mut keep = VecDeque::new();
             for work in std::mem::take(&mut queue.work) {
                 match work {
-                    Work::Log(incoming, done) if incoming.epoch < epoch && incoming.kind == RecordKind::Write => back.push(done),
+                    Work::Log(incoming, done)
+                        if incoming.epoch < epoch && incoming.kind == RecordKind::Write =>
+                    {
+                        back.push(done)
+                    }
                     other => keep.push_back(other),
                 }
             }
@@ -339,7 +390,8 @@ impl Disk {
         self.released.notify_waiters();
     }
 
-    /// Waits until everything queued so far is durable or refused. Returns false if the disk has failed.
+    /// Waits until everything queued so far is durable or refused. Returns false if the disk has
+    /// failed.
     pub(crate) async fn barrier(&self) -> bool {
         let (tx, rx) = oneshot::channel();
         {
@@ -363,7 +415,8 @@ impl Disk {
             tokio::pin!(released);
             released.as_mut().enable();
             // Some space is reserved, so that uncertain groups can always be carried forward.
-            let (free_space, reserve, tags_full) = self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
+            let (free_space, reserve, tags_full) =
+                self.with(|c| (c.log().free(), c.log().blocks() / 8, c.tags_full()));
             let mut batch = Vec::new();
             let (mut blocks, mut weight, mut starved) = (0, 0, false);
             {
@@ -380,12 +433,15 @@ impl Disk {
                         Work::Log(incoming, _) => {
                             let need = incoming.log_blocks_max();
                             let keep = match (incoming.kind, incoming.head.mode) {
-                                // An epoch must recover even if the log cannot be emptied for lack of space.
+                                // An epoch must recover even if the log cannot be emptied for lack
+                                // of space.
                                 (RecordKind::Write, WriteMode::Recover) => reserve,
                                 (RecordKind::Write, _) => 2 * reserve,
                                 _ => 0,
                             };
-                            let lacks_tags = tags_full && incoming.has_runs() && incoming.head.mode == WriteMode::Normal;
+                            let lacks_tags = tags_full
+                                && incoming.has_runs()
+                                && incoming.head.mode == WriteMode::Normal;
                             if blocks + need + keep > free_space || lacks_tags {
                                 starved = batch.is_empty();
                                 break;
@@ -419,11 +475,15 @@ impl Disk {
         }
     }
 
-    /// Makes a batch durable through the log, then reports the outcome to each write's callback. If fresh data finds no space
-    /// at home, requeues the batch instead. Returns any other I/O error, so that the caller faults the disk.
+    /// Makes a batch durable through the log, then reports the outcome to each write's callback. If
+    /// fresh data finds no space at home, requeues the batch instead. Returns any other I/O error,
+    /// so that the caller faults the disk.
     async fn commit(&self, batch: Vec<(Incoming, Done)>) -> io::Result<()> {
         let (writes, dones): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let fresh = writes.iter().any(|w| w.head.fresh_data).then(|| writes.clone());
+        let fresh = writes
+            .iter()
+            .any(|w| w.head.fresh_data)
+            .then(|| writes.clone());
         let result = self.log_writes(writes).await;
         if let (Err(error), Some(writes)) = (&result, fresh)
             && is_no_space(error)
@@ -431,16 +491,20 @@ impl Disk {
             self.again_through_log(writes, dones);
             return Ok(());
         }
-        let outcome = if result.is_ok() { Outcome::Written } else { Outcome::Faulted };
+        let outcome = if result.is_ok() {
+            Outcome::Written
+        } else {
+            Outcome::Faulted
+        };
         for done in dones {
             done(outcome);
         }
         result
     }
 
-    /// Requeues writes whose fresh contents found no space at home. The log's space was allocated when the
-    /// disk was formatted, so it takes the contents for now. Besides, a write in the queue can be dropped when an epoch
-    /// ends, but a write in flight cannot.
+    /// Requeues writes whose fresh contents found no space at home. The log's space was allocated
+    /// when the disk was formatted, so it takes the contents for now. Besides, a write in the queue
+    /// can be dropped when an epoch ends, but a write in flight cannot.
     fn again_through_log(&self, writes: Vec<Incoming>, dones: Vec<Done>) {
         let mut queue = self.queue.lock();
         if self.is_faulted() {
@@ -458,7 +522,9 @@ impl Disk {
 
     async fn log_writes(&self, writes: Vec<Incoming>) -> io::Result<()> {
         self.after_discards(&writes).await;
-        let is_stream = writes.iter().any(|write| write.head.fresh_data && write.head.slots.len() >= reads::STREAM_BLOCKS);
+        let is_stream = writes
+            .iter()
+            .any(|write| write.head.fresh_data && write.head.slots.len() >= reads::STREAM_BLOCKS);
         let mut writes = Some(writes);
         let plan = loop {
             let missing = {
@@ -478,8 +544,12 @@ impl Disk {
             let mut home = plan.home.clone();
             home.sort_unstable_by_key(|(addr, _)| *addr);
             let start = self.with(|c| c.geometry.data_start);
-            let writes = runs(start, home).map(|(at, run)| -> BoxFuture<'_, _> { Box::pin(self.device.write_now(at, run)) });
-            parallel(FRESH_PARALLEL, writes.collect()).await.into_iter().collect::<io::Result<()>>()?;
+            let writes = runs(start, home)
+                .map(|(at, run)| -> BoxFuture<'_, _> { Box::pin(self.device.write_now(at, run)) });
+            parallel(FRESH_PARALLEL, writes.collect())
+                .await
+                .into_iter()
+                .collect::<io::Result<()>>()?;
             if !plan.is_hasty {
                 self.device.flush().await?;
             }
@@ -509,7 +579,9 @@ impl Disk {
         let mut core = self.core.lock();
         core.commit(plan);
         core.evict_tags();
-        let due = core.log().used() > core.log().blocks() / 2 || core.tags_crowded() || core.dirty().0 > OVERLAY_BLOCKS_MAX;
+        let due = core.log().used() > core.log().blocks() / 2
+            || core.tags_crowded()
+            || core.dirty().0 > OVERLAY_BLOCKS_MAX;
         drop(core);
         if due {
             self.checkpoint.notify_one();
@@ -521,21 +593,30 @@ impl Disk {
     /// `blocks` is sorted: (block from `start` on, contents).
     async fn write_runs(&self, start: u64, blocks: Vec<(impl Into<u64>, Bytes)>) -> io::Result<()> {
         let writes = runs(start, blocks).map(|(at, run)| self.device.write(at, run));
-        parallel(CHECKPOINT_PARALLEL, writes.collect()).await.into_iter().collect()
+        parallel(CHECKPOINT_PARALLEL, writes.collect())
+            .await
+            .into_iter()
+            .collect()
     }
 
     // --- checkpoint ---
 
-    /// Runs a checkpoint to its end, even if the caller stops waiting. Returns false if the disk has failed.
+    /// Runs a checkpoint to its end, even if the caller stops waiting. Returns false if the disk
+    /// has failed.
     pub(crate) async fn checkpoint_detached(self: &Arc<Self>) -> bool {
         let disk = Arc::clone(self);
-        let ended = tokio::spawn(async move { disk.checkpoint_once().await.unwrap_or_else(|e| disk.fault(&e)) });
+        let ended = tokio::spawn(async move {
+            disk.checkpoint_once()
+                .await
+                .unwrap_or_else(|e| disk.fault(&e))
+        });
         ended.await.is_ok() && !self.is_faulted()
     }
 
     /// Writes everything home that is not there yet, and frees the log as far as possible.
     ///
-    /// The caller must not drop this future while the disk stays in use: only this checkpoint knows the dirty bitmap blocks.
+    /// The caller must not drop this future while the disk stays in use: only this checkpoint knows
+    /// the dirty bitmap blocks.
     pub(crate) async fn checkpoint_once(&self) -> io::Result<()> {
         let _one_at_a_time = self.checkpointing.lock().await;
         let (checkpoint, g) = {
@@ -545,11 +626,16 @@ impl Disk {
             }
             (core.checkpoint_begin(), core.geometry)
         };
-        let home = checkpoint.home.iter().map(|(addr, data, _)| (*addr, data.clone())).collect();
+        let home = checkpoint
+            .home
+            .iter()
+            .map(|(addr, data, _)| (*addr, data.clone()))
+            .collect();
         self.write_runs(g.data_start, home).await?;
         let mut tags = checkpoint.tags.clone();
         for (block, bytes) in &mut tags {
-            // Entries that could not be read keep their contents on the disk, if the disk can read them again.
+            // Entries that could not be read keep their contents on the disk, if the disk can read
+            // them again.
             if has_lost(bytes)
                 && let Ok(old) = self.device.read(g.tags_start + u64::from(*block), 1).await
             {
@@ -557,7 +643,8 @@ impl Disk {
             }
         }
         self.write_runs(g.tags_start, tags).await?;
-        self.write_runs(g.bitmap_start, checkpoint.bitmap.clone()).await?;
+        self.write_runs(g.bitmap_start, checkpoint.bitmap.clone())
+            .await?;
         self.device.flush().await?;
         self.release(&checkpoint).await
     }
@@ -566,7 +653,9 @@ impl Disk {
         let labelling = self.labelling.lock().await;
         let label = self.core.lock().checkpoint_end(checkpoint);
         if let Some(label) = label {
-            self.device.write(label.generation % 2, vec![label.encode()]).await?;
+            self.device
+                .write(label.generation % 2, vec![label.encode()])
+                .await?;
             self.device.flush().await?;
             self.core.lock().release(label);
         }
@@ -576,7 +665,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Records that the disk took part in an epoch's recovery, and with which copies. Returns false if the disk has failed.
+    /// Records that the disk took part in an epoch's recovery, and with which copies. Returns false
+    /// if the disk has failed.
     pub(crate) async fn note_epoch(self: &Arc<Self>, epoch: Epoch, copies: u64) -> bool {
         self.with(|c| c.zones.limit(epoch.max(c.label().epoch)));
         self.relabel(move |core| core.label_of(epoch, copies)).await
@@ -584,29 +674,44 @@ impl Disk {
 
     /// Records the number of cleared areas. Returns false if the disk has failed.
     pub(crate) async fn note_cleared(self: &Arc<Self>, cleared: u64) -> bool {
-        self.relabel(move |core| core.label_with(|label| label.cleared = label.cleared.max(cleared))).await
+        self.relabel(move |core| {
+            core.label_with(|label| label.cleared = label.cleared.max(cleared))
+        })
+        .await
     }
 
     /// Records a mirror before its first write. Returns false if the disk has failed.
     pub(crate) async fn note_mirror(self: &Arc<Self>, mirror: MirrorId) -> bool {
         self.with(|core| core.label().newest >= mirror)
-            || self.relabel(move |core| core.label_with(|label| label.newest = label.newest.max(mirror))).await
+            || self
+                .relabel(move |core| {
+                    core.label_with(|label| label.newest = label.newest.max(mirror))
+                })
+                .await
     }
 
     /// Lets the disk use a feature of its format. Returns false if the disk has failed.
     pub(crate) async fn note_feature(self: &Arc<Self>, feature: u64) -> bool {
-        self.relabel(move |core| core.label_with(|label| label.features |= feature)).await
+        self.relabel(move |core| core.label_with(|label| label.features |= feature))
+            .await
     }
 
-    async fn relabel(self: &Arc<Self>, next: impl FnOnce(&mut DiskCore) -> Option<Label> + Send + 'static) -> bool {
+    async fn relabel(
+        self: &Arc<Self>,
+        next: impl FnOnce(&mut DiskCore) -> Option<Label> + Send + 'static,
+    ) -> bool {
         let disk = Arc::clone(self);
-        // This runs in a task of its own, because the caller may stop waiting. The result of a flush that is in flight
-        // must still be handled, and its label remembered.
+        // This runs in a task of its own, because the caller may stop waiting. The result of a
+        // flush that is in flight must still be handled, and its label remembered.
         let written = tokio::spawn(async move {
             let _one_at_a_time = disk.labelling.lock().await;
-            let Some(label) = disk.with(next).filter(|_| !disk.is_faulted()) else { return };
+            let Some(label) = disk.with(next).filter(|_| !disk.is_faulted()) else {
+                return;
+            };
             let written = async {
-                disk.device.write(label.generation % 2, vec![label.encode()]).await?;
+                disk.device
+                    .write(label.generation % 2, vec![label.encode()])
+                    .await?;
                 disk.device.flush().await
             };
             match written.await {
@@ -617,19 +722,29 @@ impl Disk {
         written.await.is_ok() && !self.is_faulted()
     }
 
-    /// If uncertain groups pin more than half of the log, repeats them at its head, so that the next checkpoint can free
-    /// it. Their contents are home by now, and are not repeated.
+    /// If uncertain groups pin more than half of the log, repeats them at its head, so that the
+    /// next checkpoint can free it. Their contents are home by now, and are not repeated.
     fn carry(&self, upto: u64) {
         let carried = {
             let core = self.core.lock();
-            if core.log().used() <= core.log().blocks() / 2 { Vec::new() } else { core.carry(upto) }
+            if core.log().used() <= core.log().blocks() / 2 {
+                Vec::new()
+            } else {
+                core.carry(upto)
+            }
         };
         if carried.is_empty() {
             return;
         }
         let mut queue = self.queue.lock();
-        // This happens even while the disk is being closed: the groups that were accepted need the space.
-        if self.is_faulted() || queue.work.iter().any(|w| matches!(w, Work::Log(i, _) if i.kind == RecordKind::Carry)) {
+        // This happens even while the disk is being closed: the groups that were accepted need the
+        // space.
+        if self.is_faulted()
+            || queue
+                .work
+                .iter()
+                .any(|w| matches!(w, Work::Log(i, _) if i.kind == RecordKind::Carry))
+        {
             return;
         }
         // The carry records go first, because groups that wait for log space depend on them.
@@ -643,8 +758,8 @@ impl Disk {
 
     // --- uncertain groups ---
 
-    /// Returns the uncertain groups of a mirror that follow `after`, with their contents in slot order. Stops after about
-    /// `bytes` bytes, and also returns whether there are more.
+    /// Returns the uncertain groups of a mirror that follow `after`, with their contents in slot
+    /// order. Stops after about `bytes` bytes, and also returns whether there are more.
     pub(crate) async fn uncertain(
         &self,
         mirror: MirrorId,
@@ -659,17 +774,25 @@ impl Disk {
                     break;
                 }
                 size += group.head.slots.len() * (BLOCK_SIZE + 80);
-                let data = Vec::from_iter((0..group.head.slots.len()).map(|slot| group.data.get(slot)));
+                let data =
+                    Vec::from_iter((0..group.head.slots.len()).map(|slot| group.data.get(slot)));
                 groups.push((group.head.clone(), data, group.base));
             }
         });
         let mut out = Vec::with_capacity(groups.len());
         for (mut head, mut data, base) in groups {
-            // Contents that are not in the log are read from their home. If a later write has replaced them, its
-            // contents and version stand in for them: that version is newer on every copy.
-            let lack: Vec<usize> = (0..head.slots.len()).filter(|i| head.slots[*i].has_data && data[*i].is_none()).collect();
+            // Contents that are not in the log are read from their home. If a later write has
+            // replaced them, its contents and version stand in for them: that version is newer on
+            // every copy.
+            let lack: Vec<usize> = (0..head.slots.len())
+                .filter(|i| head.slots[*i].has_data && data[*i].is_none())
+                .collect();
             let addrs: Vec<Addr> = lack.iter().map(|i| head.slots[*i].addr(base)).collect();
-            let got = if addrs.is_empty() { Vec::new() } else { self.read(&addrs).await? };
+            let got = if addrs.is_empty() {
+                Vec::new()
+            } else {
+                self.read(&addrs).await?
+            };
             let mut unreadable = VecSet::new();
             for (i, got) in lack.iter().zip(got) {
                 match got {
@@ -704,7 +827,8 @@ impl Disk {
         Ok((out, more))
     }
 
-    /// Stops accepting work, and writes everything home. If the disk is stalled, the rest stays in the log.
+    /// Stops accepting work, and writes everything home. If the disk is stalled, the rest stays in
+    /// the log.
     pub(crate) async fn close(self: &Arc<Self>) {
         let mut condition = self.condition();
         tokio::select! {
@@ -723,7 +847,8 @@ impl Disk {
     async fn write_all_home(self: &Arc<Self>) {
         let (tx, rx) = oneshot::channel();
         {
-            // Both happen under one lock, so that everything accepted is answered before this returns.
+            // Both happen under one lock, so that everything accepted is answered before this
+            // returns.
             let mut queue = self.queue.lock();
             if queue.closed {
                 return;
@@ -740,24 +865,45 @@ impl Disk {
 
     /// Counts for status: (log used, log blocks, not home, conflicts).
     pub(crate) fn counts(&self) -> (u64, u64, u64, u64) {
-        self.with(|c| (c.log().used(), c.log().blocks(), c.dirty().0 as u64, c.conflicts))
+        self.with(|c| {
+            (
+                c.log().used(),
+                c.log().blocks(),
+                c.dirty().0 as u64,
+                c.conflicts,
+            )
+        })
     }
 }
 
-/// Records that the disk may be missing writes. Everything on it must then be compared with other copies, if there are any.
+/// Records that the disk may be missing writes. Everything on it must then be compared with other
+/// copies, if there are any.
 async fn doubt(device: &dyn BlockDevice, core: &mut DiskCore) -> io::Result<()> {
     core.zones.forget();
-    let label =
-        Label { generation: core.label().generation + 1, epoch: Epoch(1), zones: core.zones.clone(), ..core.label().clone() };
-    device.write(label.generation % 2, vec![label.encode()]).await?;
+    let label = Label {
+        generation: core.label().generation + 1,
+        epoch: Epoch(1),
+        zones: core.zones.clone(),
+        ..core.label().clone()
+    };
+    device
+        .write(label.generation % 2, vec![label.encode()])
+        .await?;
     device.flush().await?;
     core.relabel(label);
     Ok(())
 }
 
-/// Coalesces neighbouring blocks into writes: (place, contents). `blocks` is sorted: (block from `start` on, contents).
-fn runs(start: u64, blocks: Vec<(impl Into<u64>, Bytes)>) -> impl Iterator<Item = (u64, Vec<Bytes>)> {
-    let mut blocks = blocks.into_iter().map(|(at, data)| (at.into(), data)).peekable();
+/// Coalesces neighbouring blocks into writes: (place, contents). `blocks` is sorted: (block from
+/// `start` on, contents).
+fn runs(
+    start: u64,
+    blocks: Vec<(impl Into<u64>, Bytes)>,
+) -> impl Iterator<Item = (u64, Vec<Bytes>)> {
+    let mut blocks = blocks
+        .into_iter()
+        .map(|(at, data)| (at.into(), data))
+        .peekable();
     std::iter::from_fn(move || {
         let (first, data) = blocks.next()?;
         let (mut len, mut run) = (data.len() / BLOCK_SIZE, vec![data]);

@@ -6,7 +6,10 @@ use crate::api::{BlockRead, Kind, MirrorError, Tag, Version};
 use crate::contents::singles;
 use crate::events::{MirrorEvent, show};
 use crate::format::{Checksum, Digest, seal};
-use crate::message::{Damage, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
+use crate::message::{
+    Damage, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode,
+    Writer,
+};
 use crate::replica::counter;
 use crate::shell::client::{Client, Source, digests_of};
 use crate::shell::tasks::parallel;
@@ -17,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
-/// Number of times that a read retries if a damaged copy of a block is newer than the good one. The good copy may be
-/// about to get the newer version.
+/// Number of times that a read retries if a damaged copy of a block is newer than the good one. The
+/// good copy may be about to get the newer version.
 const NEWER_TRIES: u32 = 50;
 /// Number of pieces of one read that are fetched in parallel.
 const READ_PARALLEL: usize = 8;
@@ -27,21 +30,35 @@ const READ_PARALLEL: usize = 8;
 type Piece = Result<Vec<(usize, BlockRead)>, MirrorError>;
 
 impl Client {
-    pub(super) async fn read_blocks(&self, blocks: Vec<BlockNo>) -> Result<Vec<BlockRead>, MirrorError> {
+    pub(super) async fn read_blocks(
+        &self,
+        blocks: Vec<BlockNo>,
+    ) -> Result<Vec<BlockRead>, MirrorError> {
         let mut out: Vec<Option<BlockRead>> = vec![None; blocks.len()];
         for attempt in 1.. {
             let view = self.ready().await?;
             let mut pieces: BTreeMap<(MirrorId, u32), Vec<usize>> = BTreeMap::new();
             for (i, block) in blocks.iter().enumerate().filter(|(i, _)| out[*i].is_none()) {
                 Self::check_block(&view, *block)?;
-                // Neighbouring blocks are read from one copy, and different ranges from different copies.
-                pieces.entry((block.mirror, block.index / 1024)).or_default().push(i);
+                // Neighbouring blocks are read from one copy, and different ranges from different
+                // copies.
+                pieces
+                    .entry((block.mirror, block.index / 1024))
+                    .or_default()
+                    .push(i);
             }
             let mut reads: Vec<BoxFuture<'_, Piece>> = Vec::new();
             for ((mirror, stretch), wanted) in &pieces {
                 for wanted in wanted.chunks(READ_BLOCKS_MAX) {
-                    let piece: Vec<(usize, u32)> = wanted.iter().map(|i| (*i, blocks[*i].index)).collect();
-                    reads.push(Box::pin(self.read_piece(Arc::clone(&view), *mirror, *stretch, piece, attempt < NEWER_TRIES)));
+                    let piece: Vec<(usize, u32)> =
+                        wanted.iter().map(|i| (*i, blocks[*i].index)).collect();
+                    reads.push(Box::pin(self.read_piece(
+                        Arc::clone(&view),
+                        *mirror,
+                        *stretch,
+                        piece,
+                        attempt < NEWER_TRIES,
+                    )));
                 }
             }
             for piece in parallel(READ_PARALLEL, reads).await {
@@ -64,8 +81,9 @@ impl Client {
         Ok(out.into_iter().flatten().collect())
     }
 
-    /// Reads blocks of one mirror from the best copy, and those that are damaged there from the others. Leaves out blocks that
-    /// could not be read for now. If `patient` is set, also leaves out blocks whose intact version is older than the damaged one.
+    /// Reads blocks of one mirror from the best copy, and those that are damaged there from the
+    /// others. Leaves out blocks that could not be read for now. If `patient` is set, also leaves
+    /// out blocks whose intact version is older than the damaged one.
     async fn read_piece(
         &self,
         view: Arc<View>,
@@ -85,8 +103,15 @@ impl Client {
                 break;
             }
             let indices = wanted.iter().map(|(_, index)| *index).collect();
-            let request = Request::Read { mirror, blocks: indices, uncertain: false };
-            let Some((Reply::Blocks(found), parts)) = self.ask(view.epoch(), source.node, source.disk, request).await else {
+            let request = Request::Read {
+                mirror,
+                blocks: indices,
+                uncertain: false,
+            };
+            let Some((Reply::Blocks(found), parts)) = self
+                .ask(view.epoch(), source.node, source.disk, request)
+                .await
+            else {
                 all_answered = false;
                 continue;
             };
@@ -99,7 +124,9 @@ impl Client {
             for ((i, index), found) in std::mem::take(&mut wanted).into_iter().zip(found) {
                 match check_found(mirror, index, found, &mut parts) {
                     Ok((read, _))
-                        if bad.get(&index).is_some_and(|bad| bad.iter().any(|(_, v)| counter(*v) > counter(read.version))) =>
+                        if bad.get(&index).is_some_and(|bad| {
+                            bad.iter().any(|(_, v)| counter(*v) > counter(read.version))
+                        }) =>
                     {
                         older = true;
                         bad.entry(index).or_default().push((source, read.version));
@@ -107,13 +134,19 @@ impl Client {
                     }
                     Ok((read, checksum)) => {
                         if let Some(copies) = bad.remove(&index) {
-                            self.repair(view.epoch(), mirror, index, &read, checksum, copies).await;
+                            self.repair(view.epoch(), mirror, index, &read, checksum, copies)
+                                .await;
                         }
-                        self.server.clock.fetch_max(counter(read.version), Ordering::AcqRel);
+                        self.server
+                            .clock
+                            .fetch_max(counter(read.version), Ordering::AcqRel);
                         good.push((i, read));
                     }
                     Err(damage) => {
-                        owners.entry(index).and_modify(|o| *o = damage.owner().max(*o)).or_insert(damage.owner());
+                        owners
+                            .entry(index)
+                            .and_modify(|o| *o = damage.owner().max(*o))
+                            .or_insert(damage.owner());
                         bad.entry(index).or_default().push((source, damage.version));
                         rest.push((i, index));
                     }
@@ -129,14 +162,18 @@ impl Client {
             let block = BlockNo::new(mirror, *index);
             self.corrupt.fetch_add(1, Ordering::Relaxed);
             tracing::error!("{}", MirrorError::Corrupt { block });
-            let _ = self.events.send(MirrorEvent::Corrupt { block, owner: owners.get(index).copied().unwrap_or(0) });
+            let _ = self.events.send(MirrorEvent::Corrupt {
+                block,
+                owner: owners.get(index).copied().unwrap_or(0),
+            });
             return Err(MirrorError::Corrupt { block });
         }
         Ok(good)
     }
 
-    /// Overwrites bad copies of a block with a good one, and returns how many it has repaired. Stops when a newer epoch begins.
-    /// Never replaces a newer version, even if that one is damaged: a read must find out that the newest contents are lost.
+    /// Overwrites bad copies of a block with a good one, and returns how many it has repaired.
+    /// Stops when a newer epoch begins. Never replaces a newer version, even if that one is
+    /// damaged: a read must find out that the newest contents are lost.
     pub(crate) async fn repair(
         &self,
         epoch: Epoch,
@@ -147,11 +184,21 @@ impl Client {
         copies: Vec<(Source, Version)>,
     ) -> u64 {
         let (checksum, has_data) = checksum.unwrap_or_default();
-        let slot = Slot { index, len: 1, tag: read.tag, version: read.version, has_data, lost: false, checksum };
+        let slot = Slot {
+            index,
+            len: 1,
+            tag: read.tag,
+            version: read.version,
+            has_data,
+            lost: false,
+            checksum,
+        };
         let mut repaired = 0;
         let mut views = self.cluster.view();
         for (source, bad) in copies {
-            if counter(bad) > counter(read.version) || (read.version == Version(0) && bad != Version(0)) {
+            if counter(bad) > counter(read.version)
+                || (read.version == Version(0) && bad != Version(0))
+            {
                 continue;
             }
             let head = WriteHead {
@@ -164,7 +211,11 @@ impl Client {
                 fresh_data: false,
                 slots: vec![slot],
             };
-            let data = if has_data { vec![read.data.clone()] } else { Vec::new() };
+            let data = if has_data {
+                vec![read.data.clone()]
+            } else {
+                Vec::new()
+            };
             let (tx, rx) = oneshot::channel();
             if source.node == self.me {
                 let respond = Box::new(move |reply| {
@@ -177,7 +228,14 @@ impl Client {
                         let _ = tx.send(reply);
                     }
                 });
-                self.rpc.ask(source.node, epoch, source.disk, Request::Write(head), data, on_reply);
+                self.rpc.ask(
+                    source.node,
+                    epoch,
+                    source.disk,
+                    Request::Write(head),
+                    data,
+                    on_reply,
+                );
             }
             let reply = tokio::select! {
                 biased;
@@ -188,22 +246,43 @@ impl Client {
                 repaired += 1;
                 self.repaired.fetch_add(1, Ordering::Relaxed);
                 let block = BlockNo::new(mirror, index);
-                let what = format!("version {} was damaged, replaced by {}", show(bad), show(read.version));
+                let what = format!(
+                    "version {} was damaged, replaced by {}",
+                    show(bad),
+                    show(read.version)
+                );
                 tracing::warn!("repaired block {block} on {}: {what}", source.disk);
-                let _ = self.events.send(MirrorEvent::Repaired { block, disk: source.disk, what });
+                let _ = self.events.send(MirrorEvent::Repaired {
+                    block,
+                    disk: source.disk,
+                    what,
+                });
             }
         }
         repaired
     }
 
-    pub(super) async fn tags_of(&self, first: BlockNo, count: u32) -> Result<Vec<(Tag, Version)>, MirrorError> {
+    pub(super) async fn tags_of(
+        &self,
+        first: BlockNo,
+        count: u32,
+    ) -> Result<Vec<(Tag, Version)>, MirrorError> {
         let (mirror, count) = (first.mirror, count.min(TAGS_MAX));
         let view = self.ready().await?;
         let end = first.index.checked_add(count);
-        if view.config.mirrors.get(&mirror).is_none_or(|m| end.is_none_or(|end| end > m.blocks)) {
+        if view
+            .config
+            .mirrors
+            .get(&mirror)
+            .is_none_or(|m| end.is_none_or(|end| end > m.blocks))
+        {
             return Err(MirrorError::NoSuchBlock { block: first });
         }
-        let request = || Request::Tags { mirror, first: first.index, count };
+        let request = || Request::Tags {
+            mirror,
+            first: first.index,
+            count,
+        };
         let found: Vec<FoundTag> = self
             .ask_any(mirror, Client::sources, request, |reply| match reply {
                 Reply::Tags(tags) if tags.len() == count as usize => Some(tags),
@@ -211,17 +290,33 @@ impl Client {
             })
             .await?;
         // A caller that acts on these tags (to free a block) must write with greater versions.
-        let newest = found.iter().map(|f| counter(f.version)).max().unwrap_or_default();
+        let newest = found
+            .iter()
+            .map(|f| counter(f.version))
+            .max()
+            .unwrap_or_default();
         self.server.clock.fetch_max(newest, Ordering::AcqRel);
-        let damaged = found.iter().zip(first.index..).filter(|(f, _)| f.tag.is_none());
-        let damaged: Vec<BlockNo> = damaged.map(|(_, index)| BlockNo::new(mirror, index)).collect();
+        let damaged = found
+            .iter()
+            .zip(first.index..)
+            .filter(|(f, _)| f.tag.is_none());
+        let damaged: Vec<BlockNo> = damaged
+            .map(|(_, index)| BlockNo::new(mirror, index))
+            .collect();
         // Reading a block repairs its tag.
-        let mut repaired = if damaged.is_empty() { Vec::new() } else { self.read_blocks(damaged).await? }.into_iter();
+        let mut repaired = if damaged.is_empty() {
+            Vec::new()
+        } else {
+            self.read_blocks(damaged).await?
+        }
+        .into_iter();
         Ok(found
             .into_iter()
             .map(|f| match f.tag {
                 Some(tag) => (tag, f.version),
-                None => repaired.next().map_or((Tag::default(), Version(0)), |r| (r.tag, r.version)),
+                None => repaired
+                    .next()
+                    .map_or((Tag::default(), Version(0)), |r| (r.tag, r.version)),
             })
             .collect())
     }
@@ -233,8 +328,8 @@ pub(crate) fn with_digests(parts: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Di
     singles(parts).zip(digests)
 }
 
-/// Checks a block that was read, and returns it. Also returns its checksum and whether it has contents, unless the block
-/// was never written.
+/// Checks a block that was read, and returns it. Also returns its checksum and whether it has
+/// contents, unless the block was never written.
 #[allow(clippy::type_complexity, reason = "one private use")]
 pub(crate) fn check_found(
     mirror: MirrorId,
@@ -244,11 +339,30 @@ pub(crate) fn check_found(
 ) -> Result<(BlockRead, Option<(Checksum, bool)>), Damage> {
     match found {
         Found::Damaged(damage) => Err(damage),
-        Found::Block { tag, version, has_data, checksum, .. } => {
-            let damage = Damage { version, tag: Some(tag) };
-            let (data, digest) = has_data.then(|| parts.next().ok_or(damage)).transpose()?.unzip();
+        Found::Block {
+            tag,
+            version,
+            has_data,
+            checksum,
+            ..
+        } => {
+            let damage = Damage {
+                version,
+                tag: Some(tag),
+            };
+            let (data, digest) = has_data
+                .then(|| parts.next().ok_or(damage))
+                .transpose()?
+                .unzip();
             if version == Version(0) {
-                return Ok((BlockRead { data: zeros(), tag: Tag::default(), version }, None));
+                return Ok((
+                    BlockRead {
+                        data: zeros(),
+                        tag: Tag::default(),
+                        version,
+                    },
+                    None,
+                ));
             }
             if seal(mirror, index, version, &tag, digest.as_ref()) != checksum {
                 return Err(damage);

@@ -1,4 +1,5 @@
-//! The mirror layer of one node: its disks, its client, and the tasks that follow the cluster's views.
+//! The mirror layer of one node: its disks, its client, and the tasks that follow the cluster's
+//! views.
 //!
 //! When it is dropped, everything that it started stops.
 
@@ -20,7 +21,8 @@ use crate::shell::{clear, config_sync, full, recovery, resync, scrub};
 use cluster::config::{Level, MemberState};
 use cluster::ids::hex;
 use cluster::{
-    BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, MirrorId, NodeId, Peer, Receiver, VecMap, View,
+    BlockNo, BoxFuture, Channel, Cluster, DiskId, Epoch, Layer, Message, MirrorId, NodeId, Peer,
+    Receiver, VecMap, View,
 };
 use parking_lot::Mutex;
 use std::future::Future;
@@ -32,7 +34,8 @@ use tokio::sync::{Semaphore, broadcast};
 /// Number of events that a slow listener may lag behind before it loses some.
 const EVENTS_MAX: usize = 1024;
 
-/// Maximum number of requests from other nodes that wait or are being served. Further ones are refused.
+/// Maximum number of requests from other nodes that wait or are being served. Further ones are
+/// refused.
 const QUESTIONS_WAITING_MAX: usize = 4096;
 
 /// Limits and timeouts of the mirror layer.
@@ -48,7 +51,11 @@ pub struct MirrorOptions {
 
 impl Default for MirrorOptions {
     fn default() -> Self {
-        MirrorOptions { tag_blocks_max: 16_384, silence_max: Duration::from_secs(30), is_offline: false }
+        MirrorOptions {
+            tag_blocks_max: 16_384,
+            silence_max: Duration::from_secs(30),
+            is_offline: false,
+        }
     }
 }
 
@@ -71,15 +78,20 @@ pub struct OpenDisk {
 impl OpenDisk {
     /// The last epoch in whose recovery the disk took part; 0 if it is damaged.
     pub fn epoch(&self) -> Epoch {
-        self.core.as_ref().map_or(Epoch(0), |core| core.label().epoch)
+        self.core
+            .as_ref()
+            .map_or(Epoch(0), |core| core.label().epoch)
     }
 
     /// The newest mirror that may have blocks on the disk; 0 if that is unknown.
     pub fn newest_mirror(&self) -> MirrorId {
-        self.core.as_ref().map_or(MirrorId(0), |core| core.label().newest)
+        self.core
+            .as_ref()
+            .map_or(MirrorId(0), |core| core.label().newest)
     }
 
-    /// Opens a disk of a cluster. Damage is not an error here: the mirror layer reports it when it gets the disk.
+    /// Opens a disk of a cluster. Damage is not an error here: the mirror layer reports it when it
+    /// gets the disk.
     ///
     /// # Errors
     /// If the disk does not respond.
@@ -90,9 +102,14 @@ impl OpenDisk {
     ) -> BoxFuture<'static, Result<OpenDisk, OpenError>> {
         Box::pin(async move {
             let device = PatientDevice::new(device, options.silence_max);
-            let expected = Expected { cluster: Some(cluster), uuid: None };
+            let expected = Expected {
+                cluster: Some(cluster),
+                uuid: None,
+            };
             match Disk::replay(&device, expected, options.tag_blocks_max).await {
-                Err(OpenError::Io(e)) if e.kind() == std::io::ErrorKind::TimedOut => Err(OpenError::Io(e)),
+                Err(OpenError::Io(e)) if e.kind() == std::io::ErrorKind::TimedOut => {
+                    Err(OpenError::Io(e))
+                }
                 core => Ok(OpenDisk { device, core }),
             }
         })
@@ -110,18 +127,19 @@ pub struct Mirror {
     scrub: Arc<Mutex<ScrubReport>>,
     /// Disks that could not be opened because they are damaged.
     broken: Mutex<Vec<DiskId>>,
-    /// Tasks of the disks. They outlive the other tasks, so that a shutdown can write everything home.
+    /// Tasks of the disks. They outlive the other tasks, so that a shutdown can write everything
+    /// home.
     disk_tasks: Mutex<VecMap<DiskId, Tasks>>,
     tasks: Arc<Tasks>,
 }
 
 impl Mirror {
-    /// Opens the disks, replays their logs and starts serving. If a disk is damaged or fails, it is reported to the
-    /// cluster as failed, and the layer starts without it.
+    /// Opens the disks, replays their logs and starts serving. If a disk is damaged or fails, it is
+    /// reported to the cluster as failed, and the layer starts without it.
     ///
     /// # Errors
-    /// If a disk does not respond, is not formatted, or has another format version. Also if it belongs to another
-    /// cluster, or is not the expected disk.
+    /// If a disk does not respond, is not formatted, or has another format version. Also if it
+    /// belongs to another cluster, or is not the expected disk.
     pub fn start(
         cluster: Arc<dyn Cluster>,
         disks: Vec<(DiskId, Arc<dyn BlockDevice>)>,
@@ -131,7 +149,12 @@ impl Mirror {
             let id = cluster.view().borrow().config.cluster;
             let mut open = Vec::with_capacity(disks.len());
             for (disk, device) in disks {
-                open.push((disk, OpenDisk::open(device, id, options).await.map_err(|error| StartError { disk, error })?));
+                open.push((
+                    disk,
+                    OpenDisk::open(device, id, options)
+                        .await
+                        .map_err(|error| StartError { disk, error })?,
+                ));
             }
             Mirror::start_open(cluster, open, options)
         })
@@ -148,7 +171,13 @@ impl Mirror {
         let tasks = Arc::new(Tasks::default());
         let server = Arc::new(Server::new(Arc::clone(&cluster), clock, events.clone()));
         let rpc = Arc::new(Rpc::new(cluster.transport()));
-        let client = Client::new(Arc::clone(&cluster), Arc::clone(&server), Arc::clone(&rpc), events, &tasks);
+        let client = Client::new(
+            Arc::clone(&cluster),
+            Arc::clone(&server),
+            Arc::clone(&rpc),
+            events,
+            &tasks,
+        );
         let mirror = Arc::new(Mirror {
             replies: Arc::new(Replies::new(Arc::clone(&cluster))),
             cluster,
@@ -172,9 +201,16 @@ impl Mirror {
             places: Arc::new(Semaphore::new(QUESTIONS_WAITING_MAX)),
         };
         let receiver = Arc::new(receiver);
-        mirror.cluster.transport().register(Channel::Reply, receiver.clone());
-        mirror.cluster.transport().register(Channel::Mirror, receiver);
-        // Adopt the view now. Otherwise a write that is submitted right after the start would find a client without a view.
+        mirror
+            .cluster
+            .transport()
+            .register(Channel::Reply, receiver.clone());
+        mirror
+            .cluster
+            .transport()
+            .register(Channel::Mirror, receiver);
+        // Adopt the view now. Otherwise a write that is submitted right after the start would find
+        // a client without a view.
         mirror.server.adopt();
         let view = mirror.cluster.view().borrow().clone();
         mirror.client.view_changed(&view);
@@ -182,9 +218,14 @@ impl Mirror {
         Ok(mirror)
     }
 
-    /// Starts the tasks that follow the views. They adopt each view, recover in each epoch, and resync in each epoch.
+    /// Starts the tasks that follow the views. They adopt each view, recover in each epoch, and
+    /// resync in each epoch.
     fn follow(self: &Arc<Self>) {
-        let (server, client, cluster) = (Arc::clone(&self.server), Arc::clone(&self.client), Arc::clone(&self.cluster));
+        let (server, client, cluster) = (
+            Arc::clone(&self.server),
+            Arc::clone(&self.client),
+            Arc::clone(&self.cluster),
+        );
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             loop {
@@ -206,7 +247,10 @@ impl Mirror {
                 if view.member && view.recovered >= Layer::Cluster {
                     if view.recovered < Layer::Mirror && recovered != Some(epoch) {
                         server.adopt();
-                        if until_newer(&mut views, epoch, recovery::recover(&client, &view)).await.is_none() {
+                        if until_newer(&mut views, epoch, recovery::recover(&client, &view))
+                            .await
+                            .is_none()
+                        {
                             continue;
                         }
                     }
@@ -222,10 +266,15 @@ impl Mirror {
         let mut views = self.cluster.view();
         self.tasks.spawn(async move {
             loop {
-                let Ok(view) = client.ready().await else { return };
+                let Ok(view) = client.ready().await else {
+                    return;
+                };
                 let epoch = view.epoch();
-                let work = async { tokio::join!(resync::resync(&client, &view), clear::clear(&client)) };
-                if until_newer(&mut views, epoch, work).await.is_some() && views.wait_for(|v| v.epoch() > epoch).await.is_err() {
+                let work =
+                    async { tokio::join!(resync::resync(&client, &view), clear::clear(&client)) };
+                if until_newer(&mut views, epoch, work).await.is_some()
+                    && views.wait_for(|v| v.epoch() > epoch).await.is_err()
+                {
                     return;
                 }
             }
@@ -238,10 +287,16 @@ impl Mirror {
     }
 
     /// Opens another disk of this node.
-    pub fn add_disk(&self, id: DiskId, device: Arc<dyn BlockDevice>) -> BoxFuture<'_, Result<(), StartError>> {
+    pub fn add_disk(
+        &self,
+        id: DiskId,
+        device: Arc<dyn BlockDevice>,
+    ) -> BoxFuture<'_, Result<(), StartError>> {
         Box::pin(async move {
             let cluster = self.cluster.view().borrow().config.cluster;
-            let open = OpenDisk::open(device, cluster, self.options).await.map_err(|error| StartError { disk: id, error })?;
+            let open = OpenDisk::open(device, cluster, self.options)
+                .await
+                .map_err(|error| StartError { disk: id, error })?;
             self.add_open(id, open)
         })
     }
@@ -249,26 +304,48 @@ impl Mirror {
     /// Serves a disk that is open.
     pub fn add_open(&self, id: DiskId, disk: OpenDisk) -> Result<(), StartError> {
         let OpenDisk { device, core } = disk;
-        let expected = self.cluster.view().borrow().config.disks.get(&id).map(|d| d.uuid);
+        let expected = self
+            .cluster
+            .view()
+            .borrow()
+            .config
+            .disks
+            .get(&id)
+            .map(|d| d.uuid);
         let core = core.and_then(|core| match expected {
-            Some(uuid) if uuid != core.label().uuid => {
-                Err(OpenError::OtherDisk { found: hex(&core.label().uuid), expected: hex(&uuid) })
-            }
+            Some(uuid) if uuid != core.label().uuid => Err(OpenError::OtherDisk {
+                found: hex(&core.label().uuid),
+                expected: hex(&uuid),
+            }),
             _ => Ok(core),
         });
-        let (client, server, tasks) = (Arc::downgrade(&self.client), Arc::downgrade(&self.server), Arc::downgrade(&self.tasks));
+        let (client, server, tasks) = (
+            Arc::downgrade(&self.client),
+            Arc::downgrade(&self.server),
+            Arc::downgrade(&self.tasks),
+        );
         let on_news = Box::new(move |news| {
-            let (Some(server), Some(tasks)) = (server.upgrade(), tasks.upgrade()) else { return };
+            let (Some(server), Some(tasks)) = (server.upgrade(), tasks.upgrade()) else {
+                return;
+            };
             match news {
                 News::Faulted { why } => {
-                    let _ = server.events.send(MirrorEvent::DiskFaulted { disk: id, why });
+                    let _ = server
+                        .events
+                        .send(MirrorEvent::DiskFaulted { disk: id, why });
                     tasks.spawn(async move { server.report_fault(id).await });
                 }
                 News::TagsLost { blocks, why } => {
-                    let _ = server.events.send(MirrorEvent::TagsLost { disk: id, blocks: blocks.end - blocks.start, why });
+                    let _ = server.events.send(MirrorEvent::TagsLost {
+                        disk: id,
+                        blocks: blocks.end - blocks.start,
+                        why,
+                    });
                     let client = client.clone();
                     tasks.spawn(async move {
-                        let Some(client) = client.upgrade() else { return };
+                        let Some(client) = client.upgrade() else {
+                            return;
+                        };
                         scrub::repair_area(&client, id, blocks).await;
                     });
                 }
@@ -285,10 +362,18 @@ impl Mirror {
                 }
                 self.server.add_disk(id, Arc::clone(&disk));
                 let view = self.cluster.view().borrow().clone();
-                let has_copies = view.config.mirrors.values().any(|mirror| mirror.members.iter().any(|copy| copy.disk == id));
+                let has_copies = view
+                    .config
+                    .mirrors
+                    .values()
+                    .any(|mirror| mirror.members.iter().any(|copy| copy.disk == id));
                 if is_new && !has_copies {
-                    // The copies that the disk gets from now on are complete. An image from before this moment has none of them.
-                    let (disk, copies) = (Arc::clone(&disk), recovery::places(&view.config, id, |_| true));
+                    // The copies that the disk gets from now on are complete. An image from before
+                    // this moment has none of them.
+                    let (disk, copies) = (
+                        Arc::clone(&disk),
+                        recovery::places(&view.config, id, |_| true),
+                    );
                     tasks.spawn(async move {
                         disk.note_epoch(view.epoch(), copies).await;
                     });
@@ -296,26 +381,44 @@ impl Mirror {
                 let (mut views, upgraded) = (self.cluster.view(), Arc::clone(&disk));
                 tasks.spawn(async move {
                     // Until then, the node may go back to an older program.
-                    for (level, feature) in [(Level::SHORTCUTS, FEATURE_ONE_FLUSH), (Level::SNAPSHOTS, FEATURE_SNAPSHOTS)] {
-                        if views.wait_for(|view| view.config.level >= level).await.is_ok() {
+                    for (level, feature) in [
+                        (Level::SHORTCUTS, FEATURE_ONE_FLUSH),
+                        (Level::SNAPSHOTS, FEATURE_SNAPSHOTS),
+                    ] {
+                        if views
+                            .wait_for(|view| view.config.level >= level)
+                            .await
+                            .is_ok()
+                        {
                             upgraded.note_feature(feature).await;
                         }
                     }
                 });
-                tasks.spawn(clear::check_free_space(Arc::clone(&self.client), id, Arc::clone(&disk)));
+                tasks.spawn(clear::check_free_space(
+                    Arc::clone(&self.client),
+                    id,
+                    Arc::clone(&disk),
+                ));
                 let (server, client) = (Arc::clone(&self.server), Arc::clone(&self.client));
                 tasks.spawn(async move {
-                    tokio::join!(server.follow_condition(id, Arc::clone(&disk)), full::follow_space(&client, id, &disk));
+                    tokio::join!(
+                        server.follow_condition(id, Arc::clone(&disk)),
+                        full::follow_space(&client, id, &disk)
+                    );
                 });
                 self.disk_tasks.lock().insert(id, tasks);
                 Ok(())
             }
             Err(error @ (OpenError::LabelDamaged | OpenError::Io(_))) => {
                 tracing::error!("disk {id}: {error}");
-                let _ = self.server.events.send(MirrorEvent::DiskFaulted { disk: id, why: error.to_string() });
+                let _ = self.server.events.send(MirrorEvent::DiskFaulted {
+                    disk: id,
+                    why: error.to_string(),
+                });
                 self.broken.lock().push(id);
                 let server = Arc::clone(&self.server);
-                self.tasks.spawn(async move { server.report_fault(id).await });
+                self.tasks
+                    .spawn(async move { server.report_fault(id).await });
                 Ok(())
             }
             Err(error) => Err(StartError { disk: id, error }),
@@ -336,11 +439,16 @@ impl Mirror {
 
     /// The devices of the disks that are served here.
     pub fn devices(&self) -> Vec<Arc<dyn BlockDevice>> {
-        self.server.disks().into_iter().map(|(_, disk)| disk.device()).collect()
+        self.server
+            .disks()
+            .into_iter()
+            .map(|(_, disk)| disk.device())
+            .collect()
     }
 
-    /// Waits until the disks of all nodes carry the configuration that this node knows now. It then survives the loss of every
-    /// node's Raft state. Slow disks and nodes get a few seconds, if another disk carries it.
+    /// Waits until the disks of all nodes carry the configuration that this node knows now. It then
+    /// survives the loss of every node's Raft state. Slow disks and nodes get a few seconds, if
+    /// another disk carries it.
     pub fn until_config_is_on_disks(&self) -> BoxFuture<'_, ()> {
         Box::pin(config_sync::on_all_disks(&self.client))
     }
@@ -357,26 +465,56 @@ impl Mirror {
 
     #[cfg(test)]
     pub(crate) fn disk(&self, id: DiskId) -> Arc<Disk> {
-        self.server.disks().into_iter().find(|(d, _)| *d == id).map(|(_, disk)| disk).expect("the disk is here")
+        self.server
+            .disks()
+            .into_iter()
+            .find(|(d, _)| *d == id)
+            .map(|(_, disk)| disk)
+            .expect("the disk is here")
     }
 
-    /// Describes blocks of the data area of one of this node's disks, for tests that compare copies. Returns the version,
-    /// the tag and a checksum of the contents, as stored. `None` stands for a damaged block.
-    pub fn copy_of(&self, disk: DiskId, blocks: std::ops::Range<u64>) -> BoxFuture<'_, Vec<Option<(Version, Tag, u64)>>> {
+    /// Describes blocks of the data area of one of this node's disks, for tests that compare
+    /// copies. Returns the version, the tag and a checksum of the contents, as stored. `None`
+    /// stands for a damaged block.
+    pub fn copy_of(
+        &self,
+        disk: DiskId,
+        blocks: std::ops::Range<u64>,
+    ) -> BoxFuture<'_, Vec<Option<(Version, Tag, u64)>>> {
         Box::pin(async move {
             let found = self.server.disks().into_iter().find(|(id, _)| *id == disk);
-            let Some((_, disk)) = found else { return Vec::new() };
-            let tags = disk.tags(blocks.start, (blocks.end - blocks.start) as u32).await.unwrap_or_default();
+            let Some((_, disk)) = found else {
+                return Vec::new();
+            };
+            let tags = disk
+                .tags(blocks.start, (blocks.end - blocks.start) as u32)
+                .await
+                .unwrap_or_default();
             // Most blocks of a disk were never written. Their contents need not be read.
             let is_new = |tag: &Option<TagEntry>| tag.is_some_and(|tag| tag.version == Version(0));
-            let written: Vec<u64> = blocks.zip(&tags).filter(|(_, tag)| !is_new(tag)).map(|(block, _)| block).collect();
+            let written: Vec<u64> = blocks
+                .zip(&tags)
+                .filter(|(_, tag)| !is_new(tag))
+                .map(|(block, _)| block)
+                .collect();
             let mut got = disk.read(&written).await.unwrap_or_default().into_iter();
             tags.iter()
-                .filter_map(|tag| if is_new(tag) { Some(Got::Block(TagEntry::default(), None)) } else { got.next() })
+                .filter_map(|tag| {
+                    if is_new(tag) {
+                        Some(Got::Block(TagEntry::default(), None))
+                    } else {
+                        got.next()
+                    }
+                })
                 .map(|got| match got {
                     Got::Block(entry, data) => {
-                        let sum = data
-                            .map_or(0, |d| u64::from_le_bytes(blake3::hash(&d).as_bytes()[..8].try_into().unwrap_or_default()));
+                        let sum = data.map_or(0, |d| {
+                            u64::from_le_bytes(
+                                blake3::hash(&d).as_bytes()[..8]
+                                    .try_into()
+                                    .unwrap_or_default(),
+                            )
+                        });
                         Some((entry.version, entry.tag, sum))
                     }
                     Got::Damaged(_) => None,
@@ -400,7 +538,10 @@ impl Mirror {
     pub fn status(&self) -> MirrorStatus {
         let config = Arc::clone(&self.server.view().config);
         let copies = |disk: DiskId| {
-            let members = config.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(move |member| (*id, member)));
+            let members = config
+                .mirrors
+                .iter()
+                .flat_map(|(id, m)| m.members.iter().map(move |member| (*id, member)));
             members
                 .filter(|(_, m)| m.disk == disk)
                 .map(|(mirror, m)| CopyStatus {
@@ -464,14 +605,18 @@ impl Mirror {
         }
     }
 
-    /// Starts a scrub of this node's disks unless one is running. `status` and the event `ScrubFinished` report the results.
+    /// Starts a scrub of this node's disks unless one is running. `status` and the event
+    /// `ScrubFinished` report the results.
     pub fn scrub(&self) {
         {
             let mut report = self.scrub.lock();
             if report.running {
                 return;
             }
-            *report = ScrubReport { running: true, ..ScrubReport::default() };
+            *report = ScrubReport {
+                running: true,
+                ..ScrubReport::default()
+            };
         }
         let (client, report) = (Arc::clone(&self.client), Arc::clone(&self.scrub));
         self.tasks.spawn(async move {
@@ -484,14 +629,25 @@ impl Mirror {
     /// Reads all copies of a block, and repairs bad ones.
     pub fn scrub_block(&self, block: BlockNo) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            scrub::stretch(&self.client, block.mirror, vec![block.index], &Mutex::default()).await;
+            scrub::stretch(
+                &self.client,
+                block.mirror,
+                vec![block.index],
+                &Mutex::default(),
+            )
+            .await;
         })
     }
 
     /// Empties the logs as far as possible, so that a restart has little to replay.
     pub fn checkpoint(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            for (_, disk) in self.server.disks().into_iter().filter(|(_, disk)| !disk.is_faulted()) {
+            for (_, disk) in self
+                .server
+                .disks()
+                .into_iter()
+                .filter(|(_, disk)| !disk.is_faulted())
+            {
                 disk.checkpoint_detached().await;
             }
         })
@@ -520,7 +676,8 @@ impl Drop for Mirror {
     }
 }
 
-/// Runs `work`. Returns `None` if a newer epoch begins first, or if this node is no longer a member.
+/// Runs `work`. Returns `None` if a newer epoch begins first, or if this node is no longer a
+/// member.
 async fn until_newer<T>(
     views: &mut cluster::watch::Receiver<Arc<View>>,
     epoch: cluster::Epoch,
@@ -545,7 +702,10 @@ struct MessageHandler {
 
 /// Whether a peer may send a write. It may send its own writes, and repairs, which have no writer.
 fn may_write(from: Peer, head: &WriteHead) -> bool {
-    let own = Writer { node: from.node, incarnation: from.incarnation };
+    let own = Writer {
+        node: from.node,
+        incarnation: from.incarnation,
+    };
     match head.mode {
         WriteMode::Clear => false,
         WriteMode::Repair { .. } if head.writer == Writer::default() => true,
@@ -556,7 +716,11 @@ fn may_write(from: Peer, head: &WriteHead) -> bool {
 impl Receiver for MessageHandler {
     fn receive(&self, from: Peer, message: Message) {
         use crate::message::Request;
-        let (Some(server), Some(rpc), Some(tasks)) = (self.server.upgrade(), self.rpc.upgrade(), self.tasks.upgrade()) else {
+        let (Some(server), Some(rpc), Some(tasks)) = (
+            self.server.upgrade(),
+            self.rpc.upgrade(),
+            self.tasks.upgrade(),
+        ) else {
             return;
         };
         let Some(wire) = Wire::decode(&message) else {
@@ -564,30 +728,72 @@ impl Receiver for MessageHandler {
             return;
         };
         match wire {
-            Wire::Reply { id, epoch, reply } => rpc.calls.replied(id, (from.node, epoch), (reply, message.parts)),
-            Wire::Request { id, epoch, disk, request: Request::Write(head) } => {
-                // No node may write on behalf of another: order and completeness are tracked by writer.
+            Wire::Reply { id, epoch, reply } => {
+                rpc.calls
+                    .replied(id, (from.node, epoch), (reply, message.parts))
+            }
+            Wire::Request {
+                id,
+                epoch,
+                disk,
+                request: Request::Write(head),
+            } => {
+                // No node may write on behalf of another: order and completeness are tracked by
+                // writer.
                 if !may_write(from, &head) {
-                    tracing::error!("a write of {} in the name of {} is refused", from.node, head.writer.node);
+                    tracing::error!(
+                        "a write of {} in the name of {} is refused",
+                        from.node,
+                        head.writer.node
+                    );
                     return rpc.answer(from.node, id, epoch, Reply::Refused);
                 }
                 let respond = Box::new(move |reply| rpc.answer(from.node, id, epoch, reply));
                 server.write(epoch, disk, head, message.parts, respond);
             }
-            Wire::Request { epoch, disk, request: Request::Completed { mirror, writer, upto }, .. } => {
+            Wire::Request {
+                epoch,
+                disk,
+                request:
+                    Request::Completed {
+                        mirror,
+                        writer,
+                        upto,
+                    },
+                ..
+            } => {
                 if writer.node == from.node && writer.incarnation == from.incarnation {
                     server.completed(epoch, disk, mirror, writer, upto);
                 }
             }
-            Wire::Request { id, epoch, disk, request } => {
+            Wire::Request {
+                id,
+                epoch,
+                disk,
+                request,
+            } => {
                 let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
                     // The sender retries after a pause.
                     return rpc.answer(from.node, id, epoch, Reply::Refused);
                 };
-                let Some(replies) = self.replies.upgrade() else { return };
+                let Some(replies) = self.replies.upgrade() else {
+                    return;
+                };
                 tasks.spawn_unboxed(async move {
                     let _place = place;
-                    replies.answer(&server, &rpc, Question { from: from.node, id, epoch, disk, request }).await;
+                    replies
+                        .answer(
+                            &server,
+                            &rpc,
+                            Question {
+                                from: from.node,
+                                id,
+                                epoch,
+                                disk,
+                                request,
+                            },
+                        )
+                        .await;
                 });
             }
         }

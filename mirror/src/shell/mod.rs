@@ -1,5 +1,5 @@
-//! Shells: they run the cores on tokio, over devices and the cluster's messaging. Only `device` touches the operating
-//! system.
+//! Shells: they run the cores on tokio, over devices and the cluster's messaging. Only `device`
+//! touches the operating system.
 
 pub(crate) mod backlog;
 pub(crate) mod clear;

@@ -1,4 +1,5 @@
-//! Finds the inodes and histories that have changed since a snapshot, on the server and on the client.
+//! Finds the inodes and histories that have changed since a snapshot, on the server and on the
+//! client.
 
 use super::client::Client;
 use super::server::Copy;
@@ -17,7 +18,13 @@ pub(super) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
             }
         }
     });
-    let Ok(entries) = copy.disk.tags(blocks.start, (blocks.end - blocks.start) as u32).await else { return Reply::Faulted };
+    let Ok(entries) = copy
+        .disk
+        .tags(blocks.start, (blocks.end - blocks.start) as u32)
+        .await
+    else {
+        return Reply::Faulted;
+    };
     let (mut newer, mut highest) = (Vec::new(), 0);
     for (entry, index) in entries.into_iter().zip((blocks.start - copy.base) as u32..) {
         if entry.is_none_or(|entry| entry.tag.kind.is_tracked()) {
@@ -32,10 +39,26 @@ pub(super) async fn answer(copy: &Copy, first: u32, counter: u64) -> Reply {
 }
 
 impl Client {
-    pub(super) async fn newer_than(&self, first: BlockNo, counter: u64) -> Result<Newer, MirrorError> {
-        let request = || Request::Newer { mirror: first.mirror, first: first.index, counter };
-        let accept = |reply| if let Reply::Newer(found, next) = reply { Some((found, next)) } else { None };
-        let (found, next) = self.ask_any(first.mirror, Client::sources, request, accept).await?;
+    pub(super) async fn newer_than(
+        &self,
+        first: BlockNo,
+        counter: u64,
+    ) -> Result<Newer, MirrorError> {
+        let request = || Request::Newer {
+            mirror: first.mirror,
+            first: first.index,
+            counter,
+        };
+        let accept = |reply| {
+            if let Reply::Newer(found, next) = reply {
+                Some((found, next))
+            } else {
+                None
+            }
+        };
+        let (found, next) = self
+            .ask_any(first.mirror, Client::sources, request, accept)
+            .await?;
         let mut blocks = Vec::with_capacity(found.len());
         for (index, tag) in found {
             let block = BlockNo::new(first.mirror, index);
@@ -44,7 +67,9 @@ impl Client {
                 // Reading a block repairs its tag.
                 None => match self.read_blocks(vec![block]).await {
                     Ok(reads) => {
-                        let newer = reads.iter().filter(|read| read.tag.kind.is_tracked() && read.version.counter() > counter);
+                        let newer = reads.iter().filter(|read| {
+                            read.tag.kind.is_tracked() && read.version.counter() > counter
+                        });
                         blocks.extend(newer.map(|read| (block, read.tag)));
                     }
                     Err(MirrorError::Corrupt { .. }) => {}

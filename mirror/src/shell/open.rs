@@ -1,10 +1,15 @@
-//! Opens a disk: reads its label and bitmap, and replays the log into memory. It only reads. The daemon and `reader` use it.
+//! Opens a disk: reads its label and bitmap, and replays the log into memory. It only reads. The
+//! daemon and `reader` use it.
 //!
-//! Invariant: an unreadable sector loses only its own data. In the log that is the contents of blocks, or one
-//! record; later records still count. A bitmap block is rebuilt from the tags, and a tag block leaves its blocks damaged.
+//! Invariant: an unreadable sector loses only its own data. In the log that is the contents of
+//! blocks, or one record; later records still count. A bitmap block is rebuilt from the tags, and a
+//! tag block leaves its blocks damaged.
 
 use crate::api::BlockDevice;
-use crate::format::{BITS_PER_BLOCK, Geometry, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, block_checksum, read_label};
+use crate::format::{
+    BITS_PER_BLOCK, Geometry, OpenError, TAG_BYTES, TAGS_PER_BLOCK, TagEntry, block_checksum,
+    read_label,
+};
 use crate::log::{BATCH_BLOCKS_MAX, LogState, Mark, RECORD_BLOCKS_MAX, Record};
 use crate::message::Slot;
 use crate::replica::DiskCore;
@@ -20,7 +25,8 @@ const CHUNK: u64 = 256;
 const REPLAY_BYTES: usize = 64 << 20;
 /// Number of parallel reads of tags.
 const READ_PARALLEL: usize = 8;
-/// Number of blocks to search for a later record after a bad one. It exceeds the longest batch that is written at once.
+/// Number of blocks to search for a later record after a bad one. It exceeds the longest batch that
+/// is written at once.
 const LOOK_AHEAD: u64 = BATCH_BLOCKS_MAX + 2 * RECORD_BLOCKS_MAX;
 
 /// Reads the blocks of the log in order, and wraps around at its end.
@@ -39,11 +45,17 @@ type Read = (Record, [u8; 16], [u8; 16], Bytes);
 
 impl<'a> LogReader<'a> {
     fn new(device: &'a dyn BlockDevice, g: &Geometry) -> Self {
-        LogReader { device, start: g.log_start, blocks: g.log_blocks, chunk: (0, Bytes::new()), unreadable: VecSet::new() }
+        LogReader {
+            device,
+            start: g.log_start,
+            blocks: g.log_blocks,
+            chunk: (0, Bytes::new()),
+            unreadable: VecSet::new(),
+        }
     }
 
-    /// Returns a block of the log. If the block cannot be read, it counts as empty: no record begins there, and contents
-    /// there are damaged.
+    /// Returns a block of the log. If the block cannot be read, it counts as empty: no record
+    /// begins there, and contents there are damaged.
     async fn block(&mut self, pos: u64) -> Bytes {
         let pos = pos % self.blocks;
         let within = |chunk: &(u64, Bytes)| {
@@ -60,7 +72,9 @@ impl<'a> LogReader<'a> {
         };
         let contents = read.unwrap_or_else(|e| {
             if self.unreadable.insert(pos) {
-                tracing::warn!("block {pos} of the disk's log cannot be read ({e}) and counts as empty");
+                tracing::warn!(
+                    "block {pos} of the disk's log cannot be read ({e}) and counts as empty"
+                );
             }
             Bytes::from(vec![0; BLOCK_SIZE])
         });
@@ -76,14 +90,19 @@ impl<'a> LogReader<'a> {
         run.freeze()
     }
 
-    /// Returns the record at a position, if there is one with a valid head. Its payload may be damaged.
+    /// Returns the record at a position, if there is one with a valid head. Its payload may be
+    /// damaged.
     async fn record(&mut self, pos: u64, free_space: u64, uuid: &[u8; 16]) -> Option<Read> {
         let first = self.block(pos).await;
         let (head, blocks) = Record::measure(&first)?;
         if blocks as u64 > free_space {
             return None;
         }
-        let bytes = if head == 1 { first } else { self.run(pos, head).await };
+        let bytes = if head == 1 {
+            first
+        } else {
+            self.run(pos, head).await
+        };
         let (record, chain, sum) = Record::decode(&bytes, uuid)?;
         let payload = self.run(pos + head as u64, blocks - head).await;
         Some((record, chain, sum, payload))
@@ -98,17 +117,27 @@ pub(crate) struct Expected {
 }
 
 /// Opens a disk and replays its log.
-pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags_max: usize) -> Result<DiskCore, OpenError> {
+pub(crate) async fn open_core(
+    device: &dyn BlockDevice,
+    expected: Expected,
+    tags_max: usize,
+) -> Result<DiskCore, OpenError> {
     let label = read_label(device).await?;
     if let Some(cluster) = expected.cluster
         && cluster != label.cluster
     {
-        return Err(OpenError::OtherCluster { found: hex(&label.cluster), expected: hex(&cluster) });
+        return Err(OpenError::OtherCluster {
+            found: hex(&label.cluster),
+            expected: hex(&cluster),
+        });
     }
     if let Some(uuid) = expected.uuid
         && uuid != label.uuid
     {
-        return Err(OpenError::OtherDisk { found: hex(&label.uuid), expected: hex(&uuid) });
+        return Err(OpenError::OtherDisk {
+            found: hex(&label.uuid),
+            expected: hex(&uuid),
+        });
     }
     let (g, uuid) = (label.geometry, label.uuid);
     let mut core = DiskCore::new(label, tags_max);
@@ -124,9 +153,11 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
                         Ok(read) => core.bitmap.load(block, &read),
                         Err(e) => {
                             tracing::warn!(
-                                "block {block} of the disk's bitmap cannot be read ({e}); rebuilding it from the tags"
+                                "block {block} of the disk's bitmap cannot be read ({e}); \
+                                 rebuilding it from the tags"
                             );
-                            core.bitmap.load(block, &bitmap_from_tags(device, &g, block as u32).await);
+                            core.bitmap
+                                .load(block, &bitmap_from_tags(device, &g, block as u32).await);
                             remade.push(block as u32);
                         }
                     }
@@ -144,7 +175,9 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
         loop {
             let head = state.head();
             let next = log.record(head.pos, state.free(), &uuid).await;
-            let next = next.filter(|(r, chain, ..)| r.sequence == head.sequence && *chain == head.chain && core.fits(r));
+            let next = next.filter(|(r, chain, ..)| {
+                r.sequence == head.sequence && *chain == head.chain && core.fits(r)
+            });
             let next = match next {
                 Some((record, _, sum, payload)) if record.payload_is_right(&payload) => {
                     // The last batch must stay together, for its check.
@@ -157,7 +190,9 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
                     let later = later_record(&mut log, &state, &uuid).await;
                     is_end = later.is_none();
                     // Replay the records before the damage first.
-                    let Some(later) = later.filter(|_| records.is_empty()) else { break };
+                    let Some(later) = later.filter(|_| records.is_empty()) else {
+                        break;
+                    };
                     core.is_doubtful = true;
                     let Some((record, _, sum, payload)) = damaged else {
                         tracing::error!(
@@ -169,7 +204,10 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
                         state = core.log().clone();
                         continue;
                     };
-                    tracing::error!("the disk's log is damaged: some contents of record {} are lost", head.sequence);
+                    tracing::error!(
+                        "the disk's log is damaged: some contents of record {} are lost",
+                        head.sequence
+                    );
                     let blocks = record.blocks();
                     let (record, payload) = without_damaged(record, &payload);
                     (blocks, record, sum, payload)
@@ -179,12 +217,30 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
             bytes += BLOCK_SIZE + next.3.len();
             records.push(next);
         }
-        if is_end && let Some(torn) = first_torn(device, &mut core, &Vec::from_iter(records.iter().map(|read| &read.1))).await {
-            tracing::warn!("the last {} records of the disk's log do not count: some contents are torn", records.len() - torn);
+        if is_end
+            && let Some(torn) = first_torn(
+                device,
+                &mut core,
+                &Vec::from_iter(records.iter().map(|read| &read.1)),
+            )
+            .await
+        {
+            tracing::warn!(
+                "the last {} records of the disk's log do not count: some contents are torn",
+                records.len() - torn
+            );
             records.truncate(torn);
             core.has_torn_record = true;
         }
-        load_tags(device, &mut core, records.iter().flat_map(|(_, record, ..)| tag_blocks(record)).collect()).await;
+        load_tags(
+            device,
+            &mut core,
+            records
+                .iter()
+                .flat_map(|(_, record, ..)| tag_blocks(record))
+                .collect(),
+        )
+        .await;
         for (blocks, record, sum, payload) in records {
             core.replay(&record, blocks, sum, &payload);
         }
@@ -194,23 +250,46 @@ pub(crate) async fn open_core(device: &dyn BlockDevice, expected: Expected, tags
     }
     // A record that cannot be read may follow the apparent end of the log.
     let (end, blocks) = (core.log().head().pos, core.log().blocks());
-    core.is_doubtful |= log.unreadable.iter().any(|pos| (pos + blocks - end) % blocks < LOOK_AHEAD);
+    core.is_doubtful |= log
+        .unreadable
+        .iter()
+        .any(|pos| (pos + blocks - end) % blocks < LOOK_AHEAD);
     Ok(core)
 }
 
 /// Finds the first hasty record of the last batch whose contents have not reached their home.
-async fn first_torn(device: &dyn BlockDevice, core: &mut DiskCore, records: &[&Record]) -> Option<usize> {
+async fn first_torn(
+    device: &dyn BlockDevice,
+    core: &mut DiskCore,
+    records: &[&Record],
+) -> Option<usize> {
     let durable = records.last()?.durable;
-    for (at, record) in records.iter().enumerate().filter(|(_, record)| record.is_hasty && record.sequence > durable) {
+    for (at, record) in records
+        .iter()
+        .enumerate()
+        .filter(|(_, record)| record.is_hasty && record.sequence > durable)
+    {
         let slots: Vec<&Slot> = record.direct().collect();
         for run in slots.chunk_by(|a, b| a.index + 1 == b.index) {
-            let Ok(home) = device.read(core.geometry.data_start + run[0].addr(record.base), run.len()).await else {
+            let Ok(home) = device
+                .read(
+                    core.geometry.data_start + run[0].addr(record.base),
+                    run.len(),
+                )
+                .await
+            else {
                 // The batch may have been acknowledged.
                 core.is_doubtful = true;
                 return Some(at);
             };
             let is_right = |(slot, data): (&&Slot, &[u8])| {
-                block_checksum(record.mirror, slot.index, slot.version, &slot.tag, Some(data)) == slot.checksum
+                block_checksum(
+                    record.mirror,
+                    slot.index,
+                    slot.version,
+                    &slot.tag,
+                    Some(data),
+                ) == slot.checksum
             };
             if !run.iter().zip(home.chunks(BLOCK_SIZE)).all(is_right) {
                 return Some(at);
@@ -221,13 +300,22 @@ async fn first_torn(device: &dyn BlockDevice, core: &mut DiskCore, records: &[&R
 }
 
 /// Passes the records of a replayed log to `each`, with their places on the disk.
-pub(crate) async fn read_records(device: &dyn BlockDevice, core: &DiskCore, mut each: impl FnMut(u64, Record)) {
+pub(crate) async fn read_records(
+    device: &dyn BlockDevice,
+    core: &DiskCore,
+    mut each: impl FnMut(u64, Record),
+) {
     let (mut log, mut passed) = (LogReader::new(device, &core.geometry), 0);
     while passed < core.log().used() {
         let pos = (core.log().tail().pos + passed) % log.blocks;
-        let record = log.record(pos, core.log().used() - passed, &core.label().uuid).await.map(|(record, ..)| record);
+        let record = log
+            .record(pos, core.log().used() - passed, &core.label().uuid)
+            .await
+            .map(|(record, ..)| record);
         passed += record.as_ref().map_or(1, Record::blocks);
-        record.into_iter().for_each(|record| each(log.start + pos, record));
+        record
+            .into_iter()
+            .for_each(|record| each(log.start + pos, record));
     }
 }
 
@@ -237,11 +325,23 @@ fn without_damaged(mut record: Record, payload: &Bytes) -> (Record, Bytes) {
     for s in record.slots.iter_mut().filter(|s| s.in_log) {
         let data = payload.slice(at..at + BLOCK_SIZE);
         at += BLOCK_SIZE;
-        if block_checksum(mirror, s.slot.index, s.slot.version, &s.slot.tag, Some(&data)) == s.slot.checksum {
+        if block_checksum(
+            mirror,
+            s.slot.index,
+            s.slot.version,
+            &s.slot.tag,
+            Some(&data),
+        ) == s.slot.checksum
+        {
             kept.extend_from_slice(&data);
         } else {
             s.in_log = false;
-            s.slot = Slot { has_data: false, lost: true, checksum: [0; 16], ..s.slot };
+            s.slot = Slot {
+                has_data: false,
+                lost: true,
+                checksum: [0; 16],
+                ..s.slot
+            };
         }
     }
     (record, kept.freeze())
@@ -256,9 +356,14 @@ async fn bitmap_from_tags(device: &dyn BlockDevice, g: &Geometry, block: u32) ->
     for addr in first..end {
         let within = (addr % u64::from(TAGS_PER_BLOCK)) as usize;
         if within == 0 {
-            tags = device.read(g.tags_start + addr / u64::from(TAGS_PER_BLOCK), 1).await.unwrap_or_default();
+            tags = device
+                .read(g.tags_start + addr / u64::from(TAGS_PER_BLOCK), 1)
+                .await
+                .unwrap_or_default();
         }
-        let entry = tags.get(within * TAG_BYTES..(within + 1) * TAG_BYTES).and_then(|b| TagEntry::decode(b, addr));
+        let entry = tags
+            .get(within * TAG_BYTES..(within + 1) * TAG_BYTES)
+            .and_then(|b| TagEntry::decode(b, addr));
         let bit = (addr - first) as usize;
         bits[bit / 8] |= u8::from(entry.is_none_or(|e| e.is_allocated())) << (bit % 8);
     }
@@ -266,28 +371,43 @@ async fn bitmap_from_tags(device: &dyn BlockDevice, g: &Geometry, block: u32) ->
 }
 
 fn tag_blocks(record: &Record) -> VecSet<u32> {
-    record.slots.iter().filter(|s| s.applied).flat_map(|s| s.slot.tag_blocks(record.base)).collect()
+    record
+        .slots
+        .iter()
+        .filter(|s| s.applied)
+        .flat_map(|s| s.slot.tag_blocks(record.base))
+        .collect()
 }
 
-/// Loads tag blocks into a core that nobody else uses. If a tag block cannot be read, all its tags count as damaged.
+/// Loads tag blocks into a core that nobody else uses. If a tag block cannot be read, all its tags
+/// count as damaged.
 pub(crate) async fn load_tags(device: &dyn BlockDevice, core: &mut DiskCore, blocks: VecSet<u32>) {
     let (start, generation) = (core.geometry.tags_start, core.generation());
-    let missing: Vec<u32> = blocks.into_iter().filter(|block| !core.has_tags(*block)).collect();
+    let missing: Vec<u32> = blocks
+        .into_iter()
+        .filter(|block| !core.has_tags(*block))
+        .collect();
     for (block, read) in read_scattered(device, start, &missing, |at| device.read(at, 1)).await {
         core.install_tags(block, read, generation);
     }
 }
 
-/// Reads sorted blocks of an area that begins at `start`, neighbours together. If such a read fails, `read_one` reads each of
-/// its blocks, so that a bad sector does not hide its neighbours.
+/// Reads sorted blocks of an area that begins at `start`, neighbours together. If such a read
+/// fails, `read_one` reads each of its blocks, so that a bad sector does not hide its neighbours.
 pub(crate) async fn read_scattered<'a>(
     device: &dyn BlockDevice,
     start: u64,
     blocks: &[u32],
     read_one: impl Fn(u64) -> BoxFuture<'a, io::Result<Bytes>>,
 ) -> Vec<(u32, io::Result<Bytes>)> {
-    let runs: Vec<&[u32]> = blocks.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(CHUNK as usize)).collect();
-    let reads = runs.iter().map(|run| device.read(start + u64::from(run[0]), run.len())).collect();
+    let runs: Vec<&[u32]> = blocks
+        .chunk_by(|a, b| a + 1 == *b)
+        .flat_map(|run| run.chunks(CHUNK as usize))
+        .collect();
+    let reads = runs
+        .iter()
+        .map(|run| device.read(start + u64::from(run[0]), run.len()))
+        .collect();
     let mut all = Vec::with_capacity(blocks.len());
     for (run, read) in runs.into_iter().zip(parallel(READ_PARALLEL, reads).await) {
         for (i, block) in run.iter().enumerate() {
@@ -301,22 +421,28 @@ pub(crate) async fn read_scattered<'a>(
     all
 }
 
-/// Decides whether an invalid record is the end of the log. The log may end in records that were being written when the
-/// power failed. But if a record of a later batch follows, the invalid one was durable once. Then it is damage, and this
-/// returns where the log continues.
+/// Decides whether an invalid record is the end of the log. The log may end in records that were
+/// being written when the power failed. But if a record of a later batch follows, the invalid one
+/// was durable once. Then it is damage, and this returns where the log continues.
 async fn later_record(log: &mut LogReader<'_>, state: &LogState, uuid: &[u8; 16]) -> Option<Mark> {
     let (head, mut next) = (state.head(), None);
     let look = LOOK_AHEAD.min(state.free());
     for i in 0..look {
         let pos = (head.pos + i) % state.blocks();
         let first = log.block(pos).await;
-        let Some((blocks, _)) = Record::measure(&first) else { continue };
+        let Some((blocks, _)) = Record::measure(&first) else {
+            continue;
+        };
         let bytes = log.run(pos, blocks).await;
         if let Some((record, chain, _)) = Record::decode(&bytes, uuid)
             && record.sequence > head.sequence
             && record.sequence - head.sequence <= state.blocks()
         {
-            let next = *next.get_or_insert(Mark { pos, sequence: record.sequence, chain });
+            let next = *next.get_or_insert(Mark {
+                pos,
+                sequence: record.sequence,
+                chain,
+            });
             if record.durable >= head.sequence {
                 return Some(next);
             }

@@ -1,11 +1,11 @@
 //! Asks the disks whether blocks belong to the inode that wants to overwrite or free them.
 //!
-//! The writer asks before it submits the group, and leaves out the blocks that the disks refuse. So all copies get the same
-//! group, whatever their state, and neither a log nor a recovery ever holds a refused write. The answer stays true while the
-//! writer holds the owner's token.
+//! The writer asks before it submits the group, and leaves out the blocks that the disks refuse. So
+//! all copies get the same group, whatever their state, and neither a log nor a recovery ever holds
+//! a refused write. The answer stays true while the writer holds the owner's token.
 //!
-//! Invariant: a block is refused only if some in-sync copy denies the claim, and none confirms it. So neither a damaged tag nor
-//! an outdated copy costs a write.
+//! Invariant: a block is refused only if some in-sync copy denies the claim, and none confirms it.
+//! So neither a damaged tag nor an outdated copy costs a write.
 
 use crate::api::{MirrorError, Ownership, WriteGroup};
 use crate::events::MirrorEvent;
@@ -18,22 +18,43 @@ use std::sync::atomic::Ordering;
 
 /// Answers [`Request::Owners`].
 pub(crate) async fn answer(copy: &Copy, claims: &[Ownership]) -> Reply {
-    let weight: usize = claims.iter().map(|claim| WriteGroup::weight_of(claim.len).max(1)).sum();
-    if weight > WriteGroup::BLOCKS_MAX || !claims.iter().all(|claim| lies_within(claim, copy.blocks)) {
+    let weight: usize = claims
+        .iter()
+        .map(|claim| WriteGroup::weight_of(claim.len).max(1))
+        .sum();
+    if weight > WriteGroup::BLOCKS_MAX
+        || !claims.iter().all(|claim| lies_within(claim, copy.blocks))
+    {
         return Reply::Refused;
     }
-    let blocks = claims.iter().flat_map(|claim| claim.indexes().map(|index| (copy.addr(index), claim.owner)));
-    let Ok(others) = copy.disk.not_owned(blocks.collect()).await else { return Reply::Faulted };
-    Reply::Owners(others.into_iter().map(|(addr, is_certain)| ((addr - copy.base) as u32, is_certain)).collect())
+    let blocks = claims
+        .iter()
+        .flat_map(|claim| claim.indexes().map(|index| (copy.addr(index), claim.owner)));
+    let Ok(others) = copy.disk.not_owned(blocks.collect()).await else {
+        return Reply::Faulted;
+    };
+    Reply::Owners(
+        others
+            .into_iter()
+            .map(|(addr, is_certain)| ((addr - copy.base) as u32, is_certain))
+            .collect(),
+    )
 }
 
 fn lies_within(claim: &Ownership, blocks: u32) -> bool {
-    claim.index.checked_add(claim.len).is_some_and(|end| end <= blocks)
+    claim
+        .index
+        .checked_add(claim.len)
+        .is_some_and(|end| end <= blocks)
 }
 
 /// The incarnation in which this node may write.
 pub(crate) fn writer(view: &View) -> Option<Incarnation> {
-    view.config.nodes.get(&view.me).filter(|_| view.member).map(|node| node.incarnation)
+    view.config
+        .nodes
+        .get(&view.me)
+        .filter(|_| view.member)
+        .map(|node| node.incarnation)
 }
 
 /// See [`crate::Mirrors::refused`]. `asker` is the incarnation that made the claims.
@@ -45,49 +66,97 @@ pub(crate) async fn refused(
 ) -> Result<BTreeSet<u32>, MirrorError> {
     loop {
         let view = client.ready().await?;
-        let blocks = view.config.mirrors.get(&mirror).map_or(0, |info| info.blocks);
-        let (inside, outside): (Vec<_>, Vec<_>) = claims.iter().partition(|claim| lies_within(claim, blocks));
+        let blocks = view
+            .config
+            .mirrors
+            .get(&mirror)
+            .map_or(0, |info| info.blocks);
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            claims.iter().partition(|claim| lies_within(claim, blocks));
         // An older daemon would not understand the request.
         let is_asked = view.config.has_safeguards() && !inside.is_empty();
-        let denied = if is_asked { ask_copies(client, &view, mirror, &inside).await } else { Some(BTreeSet::new()) };
+        let denied = if is_asked {
+            ask_copies(client, &view, mirror, &inside).await
+        } else {
+            Some(BTreeSet::new())
+        };
         if writer(&client.cluster.view().borrow()) != asker {
             return Err(MirrorError::Fenced { counter: 0 });
         }
         let Some(mut refused) = denied else {
             if client.sources(&view, mirror, 0).is_empty() {
                 // The mirror can be away for hours, and many groups can wait for it.
-                let _ = client.cluster.view().wait_for(|now| now.epoch() > view.epoch()).await;
+                let _ = client
+                    .cluster
+                    .view()
+                    .wait_for(|now| now.epoch() > view.epoch())
+                    .await;
             }
             client.pause(view.epoch()).await;
             continue;
         };
         refused.extend(outside.iter().flat_map(Ownership::indexes));
-        if let Some(claim) = claims.iter().find(|claim| refused.range(claim.indexes()).next().is_some()) {
+        if let Some(claim) = claims
+            .iter()
+            .find(|claim| refused.range(claim.indexes()).next().is_some())
+        {
             let (block, blocks) = (BlockNo::new(mirror, claim.index), refused.len() as u64);
             tracing::error!(owner = claim.owner, %block, blocks, "the disks refuse to change blocks through a wrong pointer");
             client.refused.fetch_add(blocks, Ordering::Relaxed);
-            let _ = client.events.send(MirrorEvent::WrongPointer { block, owner: claim.owner, blocks });
+            let _ = client.events.send(MirrorEvent::WrongPointer {
+                block,
+                owner: claim.owner,
+                blocks,
+            });
         }
         return Ok(refused);
     }
 }
 
-/// Asks one copy after the other, until one has confirmed each block. Returns `None` if the caller must try again.
-async fn ask_copies(client: &Client, view: &View, mirror: MirrorId, claims: &[Ownership]) -> Option<BTreeSet<u32>> {
-    let (mut unconfirmed, mut denied, mut have_all_answered) = (None::<BTreeSet<u32>>, BTreeSet::new(), true);
+/// Asks one copy after the other, until one has confirmed each block. Returns `None` if the caller
+/// must try again.
+async fn ask_copies(
+    client: &Client,
+    view: &View,
+    mirror: MirrorId,
+    claims: &[Ownership],
+) -> Option<BTreeSet<u32>> {
+    let (mut unconfirmed, mut denied, mut have_all_answered) =
+        (None::<BTreeSet<u32>>, BTreeSet::new(), true);
     for source in client.sources(view, mirror, 0) {
-        let request = Request::Owners { mirror, claims: claims.to_vec() };
-        let Some((Reply::Owners(others), _)) = client.ask(view.epoch(), source.node, source.disk, request).await else {
+        let request = Request::Owners {
+            mirror,
+            claims: claims.to_vec(),
+        };
+        let Some((Reply::Owners(others), _)) = client
+            .ask(view.epoch(), source.node, source.disk, request)
+            .await
+        else {
             have_all_answered = false;
             continue;
         };
-        denied.extend(others.iter().filter(|(_, is_certain)| *is_certain).map(|(index, _)| *index));
-        let is_left = |index: &u32| unconfirmed.as_ref().is_none_or(|before| before.contains(index));
-        let left: BTreeSet<u32> = others.iter().map(|(index, _)| *index).filter(is_left).collect();
+        denied.extend(
+            others
+                .iter()
+                .filter(|(_, is_certain)| *is_certain)
+                .map(|(index, _)| *index),
+        );
+        let is_left = |index: &u32| {
+            unconfirmed
+                .as_ref()
+                .is_none_or(|before| before.contains(index))
+        };
+        let left: BTreeSet<u32> = others
+            .iter()
+            .map(|(index, _)| *index)
+            .filter(is_left)
+            .collect();
         if left.is_empty() {
             return Some(left);
         }
         unconfirmed = Some(left);
     }
-    unconfirmed.filter(|_| have_all_answered).map(|unconfirmed| &unconfirmed & &denied)
+    unconfirmed
+        .filter(|_| have_all_answered)
+        .map(|unconfirmed| &unconfirmed & &denied)
 }

@@ -1,10 +1,12 @@
-//! A device as this layer uses it. It waits until there is space, and notices when the disk does not respond.
+//! A device as this layer uses it. It waits until there is space, and notices when the disk does
+//! not respond.
 //!
 //! Invariants:
-//! - Only `write_now` returns "no space". This error does not mean that the disk is bad: a sparse file, a quota or a thin
-//!   volume may lack space for a moment.
+//! - Only `write_now` returns "no space". This error does not mean that the disk is bad: a sparse
+//!   file, a quota or a thin volume may lack space for a moment.
 //! - Those of [`Unflushed`]. Any error of a flush but "no space" is final.
-//! - Only one flush is in flight at a time. So the flush that gets the error also repeats the writes.
+//! - Only one flush is in flight at a time. So the flush that gets the error also repeats the
+//!   writes.
 //! - While writes are repeated, no other write begins. So older contents never replace newer ones.
 //!
 //! Excludes: the consequences if a disk does not respond (`server`).
@@ -24,8 +26,9 @@ use tokio::sync::RwLock;
 
 /// Pause before a retry after an out-of-space error.
 const SPACE_PAUSE: Duration = Duration::from_secs(1);
-/// Number of checks after which a call has exceeded the limit, if it is the oldest one all the time. Checks are counted
-/// instead of time, because the disk is not to blame while the whole machine or the daemon is paused.
+/// Number of checks after which a call has exceeded the limit, if it is the oldest one all the
+/// time. Checks are counted instead of time, because the disk is not to blame while the whole
+/// machine or the daemon is paused.
 const LOOKS: u32 = 4;
 /// Interval between checks of a disk that does not respond.
 const SILENT_POLL: Duration = Duration::from_millis(100);
@@ -33,8 +36,8 @@ const SILENT_POLL: Duration = Duration::from_millis(100);
 /// Conditions that stall a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
-    /// Whether the disk must be left out. Either a call has not returned within the limit, or the disk has lacked space
-    /// for that long.
+    /// Whether the disk must be left out. Either a call has not returned within the limit, or the
+    /// disk has lacked space for that long.
     pub silent: bool,
     /// The error of a write that waits for space.
     pub no_space: Option<String>,
@@ -112,10 +115,15 @@ impl PatientDevice {
         if self.is_abandoned.load(Ordering::Acquire) {
             return Err(io::Error::other("the disk has left the cluster"));
         }
-        let changed = self.call(call).await.inspect(|()| self.calls.lock().changes += 1);
+        let changed = self
+            .call(call)
+            .await
+            .inspect(|()| self.calls.lock().changes += 1);
         if let Some(error) = changed.as_ref().err().filter(|error| !is_no_space(error)) {
             self.errors.lock().write += 1;
-            self.failure.send_if_modified(|first| first.is_none() && first.replace(error.to_string()).is_none());
+            self.failure.send_if_modified(|first| {
+                first.is_none() && first.replace(error.to_string()).is_none()
+            });
         }
         changed
     }
@@ -147,13 +155,18 @@ impl PatientDevice {
         loop {
             tokio::time::sleep(self.limit / LOOKS).await;
             let now = self.oldest_call();
-            looks = if now.is_some() && now == oldest { looks + 1 } else { 0 };
+            looks = if now.is_some() && now == oldest {
+                looks + 1
+            } else {
+                0
+            };
             oldest = now;
             if looks < LOOKS {
                 continue;
             }
             self.set(|c| c.silent = true);
-            // Any reply counts, even an error. The list has no calls whose callers have gone, so this makes one more call.
+            // Any reply counts, even an error. The list has no calls whose callers have gone, so
+            // this makes one more call.
             let last = self.calls.lock().last;
             let _ = self.device.read(0, 1).await;
             while self.oldest_call().is_some_and(|call| call <= last) {
@@ -183,8 +196,8 @@ impl PatientDevice {
         }
     }
 
-    /// For work that others wait for. Returns once the disk has lacked space for longer than the limit. The disk is then
-    /// left out until there is space.
+    /// For work that others wait for. Returns once the disk has lacked space for longer than the
+    /// limit. The disk is then left out until there is space.
     pub(crate) async fn lacks_space_for_long(&self) {
         self.leave_out_when_full(|| Box::pin(async { true })).await;
     }
@@ -193,7 +206,10 @@ impl PatientDevice {
     pub(crate) async fn leave_out_when_full<'a>(&self, is_spare: impl Fn() -> BoxFuture<'a, bool>) {
         let mut condition = self.condition();
         while condition.wait_for(|c| c.no_space.is_some()).await.is_ok() {
-            let has_space = tokio::time::timeout(self.limit, condition.wait_for(|c| c.no_space.is_none())).await.is_ok();
+            let has_space =
+                tokio::time::timeout(self.limit, condition.wait_for(|c| c.no_space.is_none()))
+                    .await
+                    .is_ok();
             if !has_space && is_spare().await {
                 return self.set(|c| c.silent = c.no_space.is_some());
             }
@@ -211,7 +227,10 @@ impl PatientDevice {
     async fn repeat_writes(&self) -> io::Result<()> {
         let _alone = self.order.write().await;
         let writes = self.unflushed.lock().writes();
-        tracing::warn!("retrying {} writes because their flush may have lost them", writes.len());
+        tracing::warn!(
+            "retrying {} writes because their flush may have lost them",
+            writes.len()
+        );
         for (at, parts) in writes {
             while let Err(error) = self.change(self.device.write(at, parts.clone())).await {
                 if !is_no_space(&error) {
@@ -264,13 +283,17 @@ impl BlockDevice for PatientDevice {
             if let Ok(_one) = self.flushing.try_lock() {
                 let (last, in_doubt) = self.unflushed.lock().begin_flush();
                 if !in_doubt {
-                    match self.change(self.device.write_and_flush(at, parts.clone())).await {
+                    match self
+                        .change(self.device.write_and_flush(at, parts.clone()))
+                        .await
+                    {
                         Err(error) if is_no_space(&error) => {}
                         done => return done.map(|()| self.unflushed.lock().cover(last)),
                     }
                 }
             }
-            // Only the separate calls can wait for another flush or for space, and repeat lost writes.
+            // Only the separate calls can wait for another flush or for space, and repeat lost
+            // writes.
             self.write(at, parts).await?;
             self.flush().await
         })
@@ -284,7 +307,8 @@ impl BlockDevice for PatientDevice {
             loop {
                 let (last, in_doubt) = {
                     let mut unflushed = self.unflushed.lock();
-                    // A flush that began after these writes has ended while this one waited for its turn.
+                    // A flush that began after these writes has ended while this one waited for its
+                    // turn.
                     if wanted > 0 && unflushed.flushed() >= wanted {
                         return Ok(());
                     }

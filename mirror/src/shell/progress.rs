@@ -1,13 +1,17 @@
 //! The place and the progress of this node's resyncs. Both outlast epochs.
 //!
-//! A copy that is being synced gets every write, and takes part in every recovery. So a block that agrees with the copies in sync
-//! keeps agreeing, and a resync can continue where the last epoch has stopped it. It starts again in two cases:
-//! - The copy may have missed a write, or lost one. It was not `Syncing` in some epoch, or its `Job` has changed, or its disk was
-//!   opened again. The place is kept only in memory, so that includes a restart.
-//! - The copies in sync may have gone back to older contents: a source was rolled back while it was away, or an older copy has
-//!   replaced it. One source that has served all the time proves that neither has happened.
+//! A copy that is being synced gets every write, and takes part in every recovery. So a block that
+//! agrees with the copies in sync keeps agreeing, and a resync can continue where the last epoch
+//! has stopped it. It starts again in two cases:
+//! - The copy may have missed a write, or lost one. It was not `Syncing` in some epoch, or its
+//!   `Job` has changed, or its disk was opened again. The place is kept only in memory, so that
+//!   includes a restart.
+//! - The copies in sync may have gone back to older contents: a source was rolled back while it was
+//!   away, or an older copy has replaced it. One source that has served all the time proves that
+//!   neither has happened.
 //!
-//! Invariant: `follow` sees each epoch that recovers while this node is a member. No other epoch has writes.
+//! Invariant: `follow` sees each epoch that recovers while this node is a member. No other epoch
+//! has writes.
 
 use crate::events::ResyncProgress;
 use cluster::config::{Config, MemberState};
@@ -31,8 +35,17 @@ impl Job {
     pub(crate) fn of(config: &Config, mirror: MirrorId, disk: DiskId) -> Option<Job> {
         let info = config.mirrors.get(&mirror)?;
         let copy = info.members.iter().find(|copy| copy.disk == disk)?;
-        let MemberState::Syncing { since } = copy.state else { return None };
-        Some(Job { mirror, disk, base: copy.base, blocks: info.blocks, since, incarnation: incarnation_at(config, disk)? })
+        let MemberState::Syncing { since } = copy.state else {
+            return None;
+        };
+        Some(Job {
+            mirror,
+            disk,
+            base: copy.base,
+            blocks: info.blocks,
+            since,
+            incarnation: incarnation_at(config, disk)?,
+        })
     }
 }
 
@@ -42,9 +55,16 @@ fn incarnation_at(config: &Config, disk: DiskId) -> Option<Incarnation> {
 
 /// The copies of a mirror that are in sync and in service, each with the incarnation of its node.
 fn sources(config: &Config, mirror: MirrorId) -> VecSet<(DiskId, Incarnation)> {
-    let copies = config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
-    let serving = copies.filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
-    serving.filter_map(|copy| Some((copy.disk, incarnation_at(config, copy.disk)?))).collect()
+    let copies = config
+        .mirrors
+        .get(&mirror)
+        .into_iter()
+        .flat_map(|info| &info.members);
+    let serving =
+        copies.filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
+    serving
+        .filter_map(|copy| Some((copy.disk, incarnation_at(config, copy.disk)?)))
+        .collect()
 }
 
 /// How far a resync has come.
@@ -52,7 +72,8 @@ fn sources(config: &Config, mirror: MirrorId) -> VecSet<(DiskId, Incarnation)> {
 pub(crate) struct Place {
     /// The blocks below this one agree with the copies in sync.
     pub agreed: u32,
-    /// The blocks below this one have the contents that their tags describe. This does not depend on the sources.
+    /// The blocks below this one have the contents that their tags describe. This does not depend
+    /// on the sources.
     pub intact: u32,
 }
 
@@ -81,20 +102,27 @@ pub(crate) struct Progress(Mutex<Runs>);
 impl Progress {
     pub(crate) fn of(&self, job: Job) -> ResyncProgress {
         let blocks = job.blocks.into();
-        self.0.lock().all.get(&job).map_or(ResyncProgress { blocks, ..ResyncProgress::default() }, |run| ResyncProgress {
-            scanned: run.place.agreed.into(),
-            blocks,
-            found: run.copied + run.pending,
-            copied: run.copied,
-            rate: run.rate,
-        })
+        self.0.lock().all.get(&job).map_or(
+            ResyncProgress {
+                blocks,
+                ..ResyncProgress::default()
+            },
+            |run| ResyncProgress {
+                scanned: run.place.agreed.into(),
+                blocks,
+                found: run.copied + run.pending,
+                copied: run.copied,
+                rate: run.rate,
+            },
+        )
     }
 
     /// Follows a view that the server adopts. Forgets the places that no longer hold.
     pub(crate) fn follow(&self, view: &View) {
         let (config, mut runs) = (&view.config, self.0.lock());
         runs.epoch = view.epoch();
-        runs.all.retain(|job, _| view.member && Job::of(config, job.mirror, job.disk) == Some(*job));
+        runs.all
+            .retain(|job, _| view.member && Job::of(config, job.mirror, job.disk) == Some(*job));
         for (job, run) in &mut runs.all {
             let sources = sources(config, job.mirror);
             run.witnesses.retain(|witness| sources.contains(witness));
@@ -113,15 +141,29 @@ impl Progress {
         self.0.lock().all.retain(|job, _| job.disk != disk);
     }
 
-    /// Starts or continues the resync of a copy, in a view whose mirrors have recovered. `None` if the copy is not syncing, or if
-    /// the server has adopted another epoch.
-    pub(crate) fn attempt(&self, view: &View, mirror: MirrorId, disk: DiskId) -> Option<Attempt<'_>> {
+    /// Starts or continues the resync of a copy, in a view whose mirrors have recovered. `None` if
+    /// the copy is not syncing, or if the server has adopted another epoch.
+    pub(crate) fn attempt(
+        &self,
+        view: &View,
+        mirror: MirrorId,
+        disk: DiskId,
+    ) -> Option<Attempt<'_>> {
         let (job, mut runs) = (Job::of(&view.config, mirror, disk)?, self.0.lock());
         if runs.epoch != view.epoch() {
             return None;
         }
-        let run = runs.all.entry(job).or_insert_with(|| Run { witnesses: sources(&view.config, mirror), ..Run::default() });
-        Some(Attempt { progress: self, job, epoch: view.epoch(), start: run.place, copied_before: run.copied })
+        let run = runs.all.entry(job).or_insert_with(|| Run {
+            witnesses: sources(&view.config, mirror),
+            ..Run::default()
+        });
+        Some(Attempt {
+            progress: self,
+            job,
+            epoch: view.epoch(),
+            start: run.place,
+            copied_before: run.copied,
+        })
     }
 }
 
@@ -139,13 +181,17 @@ impl Attempt<'_> {
         self.progress.0.lock().all.get_mut(&self.job).map(change)
     }
 
-    /// Records that all blocks below `end` are done. The attempt may not have noticed yet that its epoch is over.
+    /// Records that all blocks below `end` are done. The attempt may not have noticed yet that its
+    /// epoch is over.
     pub(crate) fn advance(&self, end: u32) {
         let mut runs = self.progress.0.lock();
         if runs.epoch == self.epoch
             && let Some(run) = runs.all.get_mut(&self.job)
         {
-            run.place = Place { agreed: run.place.agreed.max(end), intact: run.place.intact.max(end) };
+            run.place = Place {
+                agreed: run.place.agreed.max(end),
+                intact: run.place.intact.max(end),
+            };
         }
     }
 
@@ -154,12 +200,17 @@ impl Attempt<'_> {
         self.change(|run| run.pending += blocks as u64);
     }
 
-    /// Records that `settled` blocks no longer differ, of which the attempt has copied `copied`. It has run for `time`.
+    /// Records that `settled` blocks no longer differ, of which the attempt has copied `copied`. It
+    /// has run for `time`.
     pub(crate) fn copied(&self, settled: usize, copied: u64, time: Duration) {
         self.change(|run| {
             run.pending = run.pending.saturating_sub(settled as u64);
             run.copied += copied;
-            run.rate = run.copied.saturating_sub(self.copied_before).saturating_mul(1000) / time.as_millis().max(1) as u64;
+            run.rate = run
+                .copied
+                .saturating_sub(self.copied_before)
+                .saturating_mul(1000)
+                / time.as_millis().max(1) as u64;
         });
     }
 
@@ -167,7 +218,8 @@ impl Attempt<'_> {
         self.progress.of(self.job)
     }
 
-    /// The blocks that all attempts have copied. Each block counts once, even if a new epoch makes the copy finish again.
+    /// The blocks that all attempts have copied. Each block counts once, even if a new epoch makes
+    /// the copy finish again.
     pub(crate) fn finish(&self) -> Option<u64> {
         self.change(|run| run.copied - std::mem::replace(&mut run.announced, run.copied))
     }
@@ -189,14 +241,23 @@ mod tests {
     const M: MirrorId = MirrorId(1);
     const TARGET: DiskId = DiskId(1);
 
-    /// Returns the place of a new copy with `sources` sources, after epochs that begin with the given changes.
+    /// Returns the place of a new copy with `sources` sources, after epochs that begin with the
+    /// given changes.
     fn place_after(sources: u32, changes: &[&dyn Fn(&mut Config)]) -> Place {
         let mut config = test_config(3, sources + 1, 1024);
-        config.mirrors.get_mut(&M).unwrap().members[0].state = MemberState::Syncing { since: Epoch(0) };
-        let view = |config: &Config, recovered| View { me: NodeId(1), config: Arc::new(config.clone()), recovered, member: true };
+        config.mirrors.get_mut(&M).unwrap().members[0].state =
+            MemberState::Syncing { since: Epoch(0) };
+        let view = |config: &Config, recovered| View {
+            me: NodeId(1),
+            config: Arc::new(config.clone()),
+            recovered,
+            member: true,
+        };
         let progress = Progress::default();
         progress.follow(&view(&config, Layer::Mirror));
-        let first = progress.attempt(&view(&config, Layer::Mirror), M, TARGET).unwrap();
+        let first = progress
+            .attempt(&view(&config, Layer::Mirror), M, TARGET)
+            .unwrap();
         first.advance(500);
         for change in changes {
             config.epoch = config.epoch.next();
@@ -205,7 +266,10 @@ mod tests {
         }
         first.advance(900);
         progress.follow(&view(&config, Layer::Mirror));
-        progress.attempt(&view(&config, Layer::Mirror), M, TARGET).unwrap().start
+        progress
+            .attempt(&view(&config, Layer::Mirror), M, TARGET)
+            .unwrap()
+            .start
     }
 
     fn apply(command: Command) -> impl Fn(&mut Config) {
@@ -213,30 +277,58 @@ mod tests {
     }
 
     fn restart(node: u32) -> impl Fn(&mut Config) {
-        apply(Command::NodeUp { node: NodeId(node), incarnation: Incarnation(2), addr: format!("sim:{node}") })
+        apply(Command::NodeUp {
+            node: NodeId(node),
+            incarnation: Incarnation(2),
+            addr: format!("sim:{node}"),
+        })
     }
 
     #[test]
     fn resync_progress_lasts_while_a_source_serves() {
-        let kept = Place { agreed: 500, intact: 500 };
+        let kept = Place {
+            agreed: 500,
+            intact: 500,
+        };
         assert_eq!(place_after(1, &[&|_| {}, &restart(3)]), kept);
         assert_eq!(place_after(2, &[&restart(2)]), kept);
-        assert_eq!(place_after(2, &[&apply(Command::DiskFault { disk: DiskId(3) })]), kept);
+        assert_eq!(
+            place_after(2, &[&apply(Command::DiskFault { disk: DiskId(3) })]),
+            kept
+        );
     }
 
     #[test]
     fn doubtful_sources_restart_only_the_comparison() {
-        let again = Place { agreed: 0, intact: 500 };
-        let (missing, found) = (Command::DiskMissing { disk: DiskId(2) }, Command::DiskFound { disk: DiskId(2) });
+        let again = Place {
+            agreed: 0,
+            intact: 500,
+        };
+        let (missing, found) = (
+            Command::DiskMissing { disk: DiskId(2) },
+            Command::DiskFound { disk: DiskId(2) },
+        );
         assert_eq!(place_after(1, &[&restart(2)]), again);
         assert_eq!(place_after(1, &[&apply(missing), &apply(found)]), again);
-        assert_eq!(place_after(2, &[&restart(2), &apply(Command::DiskFault { disk: DiskId(3) })]), again);
+        assert_eq!(
+            place_after(
+                2,
+                &[&restart(2), &apply(Command::DiskFault { disk: DiskId(3) })]
+            ),
+            again
+        );
     }
 
     #[test]
     fn a_copy_that_missed_writes_starts_again() {
-        let (missing, found) = (Command::DiskMissing { disk: TARGET }, Command::DiskFound { disk: TARGET });
-        assert_eq!(place_after(1, &[&apply(missing), &apply(found)]), Place::default());
+        let (missing, found) = (
+            Command::DiskMissing { disk: TARGET },
+            Command::DiskFound { disk: TARGET },
+        );
+        assert_eq!(
+            place_after(1, &[&apply(missing), &apply(found)]),
+            Place::default()
+        );
         assert_eq!(place_after(1, &[&restart(1)]), Place::default());
     }
 }

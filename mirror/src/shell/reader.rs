@@ -1,12 +1,15 @@
-//! Reads a disk without a daemon, to check the disks of a stopped cluster or to inspect a disk by hand.
+//! Reads a disk without a daemon, to check the disks of a stopped cluster or to inspect a disk by
+//! hand.
 //!
-//! The log is replayed in memory, and nothing is written. The results are what the disk's server would have after it has
-//! opened the disk. Groups that were in flight may be on one copy and not on another.
+//! The log is replayed in memory, and nothing is written. The results are what the disk's server
+//! would have after it has opened the disk. Groups that were in flight may be on one copy and not
+//! on another.
 
 use crate::api::{BlockDevice, Kind, Tag, Version};
 use crate::events::show;
 use crate::format::{
-    Addr, Checksum, Label, OpenError, TAG_BYTES, TagEntry, block_checksum, first_in_tag_block, tag_block_of, tag_bytes_of,
+    Addr, Checksum, Label, OpenError, TAG_BYTES, TagEntry, block_checksum, first_in_tag_block,
+    tag_block_of, tag_bytes_of,
 };
 use crate::log::{LogSlot, Record};
 use crate::replica::{DiskCore, Lookup};
@@ -53,9 +56,20 @@ impl DiskReader {
     ///
     /// # Errors
     /// If it is not a complete disk of a known version, or cannot be read.
-    pub fn open(device: Arc<dyn BlockDevice>, cluster: Option<[u8; 16]>) -> BoxFuture<'static, Result<DiskReader, OpenError>> {
+    pub fn open(
+        device: Arc<dyn BlockDevice>,
+        cluster: Option<[u8; 16]>,
+    ) -> BoxFuture<'static, Result<DiskReader, OpenError>> {
         Box::pin(async move {
-            let core = open_core(&*device, Expected { cluster, uuid: None }, TAG_BLOCKS_MAX).await?;
+            let core = open_core(
+                &*device,
+                Expected {
+                    cluster,
+                    uuid: None,
+                },
+                TAG_BLOCKS_MAX,
+            )
+            .await?;
             Ok(DiskReader { device, core })
         })
     }
@@ -73,14 +87,33 @@ impl DiskReader {
     /// Describes the records in the log, line by line.
     pub fn describe_log(&self, line: fn(String)) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let describe = |at, Record { kind, sequence, mirror, epoch, writer, wseq, slots, .. }| {
+            let describe = |at,
+                            Record {
+                                kind,
+                                sequence,
+                                mirror,
+                                epoch,
+                                writer,
+                                wseq,
+                                slots,
+                                ..
+                            }| {
                 line(format!(
-                    "record {sequence} at {at}: {kind:?} in epoch {epoch}, group {wseq} of {} for {mirror}",
+                    "record {sequence} at {at}: {kind:?} in epoch {epoch}, group {wseq} of {} for \
+                     {mirror}",
                     writer.node
                 ));
                 for LogSlot { slot, applied, .. } in slots {
-                    let (index, kind, note) = (slot.index, slot.tag.kind, if applied { "" } else { ", skipped" });
-                    line(format!("  {mirror}:{index}, length {}: {kind:?}, version {}{note}", slot.len, show(slot.version)));
+                    let (index, kind, note) = (
+                        slot.index,
+                        slot.tag.kind,
+                        if applied { "" } else { ", skipped" },
+                    );
+                    line(format!(
+                        "  {mirror}:{index}, length {}: {kind:?}, version {}{note}",
+                        slot.len,
+                        show(slot.version)
+                    ));
                 }
             };
             read_records(&*self.device, &self.core, describe).await;
@@ -90,17 +123,24 @@ impl DiskReader {
     /// The first of these blocks of a copy that may have been written, or their end.
     pub fn skip_unwritten(&self, base: Addr, blocks: Range<u32>) -> u32 {
         match self.place(base, blocks.start, blocks.len() as u32) {
-            Ok(place) if !self.core.is_doubtful => (self.core.zones.skip_unwritten(place) - base) as u32,
+            Ok(place) if !self.core.is_doubtful => {
+                (self.core.zones.skip_unwritten(place) - base) as u32
+            }
             _ => blocks.start,
         }
     }
 
-    /// Returns tags and versions of blocks of a copy. `base` is the copy's first block in the data area. `None` stands
-    /// for a damaged tag.
+    /// Returns tags and versions of blocks of a copy. `base` is the copy's first block in the data
+    /// area. `None` stands for a damaged tag.
     ///
     /// # Errors
     /// If the disk cannot be read, or the place is not on it.
-    pub fn tags(&mut self, base: Addr, first: u32, count: u32) -> BoxFuture<'_, io::Result<Vec<StoredTag>>> {
+    pub fn tags(
+        &mut self,
+        base: Addr,
+        first: u32,
+        count: u32,
+    ) -> BoxFuture<'_, io::Result<Vec<StoredTag>>> {
         Box::pin(async move {
             let Range { start, end } = self.place(base, first, count)?;
             let mut out = Vec::with_capacity(count as usize);
@@ -108,7 +148,13 @@ impl DiskReader {
             while at < end {
                 let block = tag_block_of(at);
                 let blocks = (tag_block_of(end - 1) - block + 1).min(256);
-                let read = self.device.read(self.core.geometry.tags_start + u64::from(block), blocks as usize).await?;
+                let read = self
+                    .device
+                    .read(
+                        self.core.geometry.tags_start + u64::from(block),
+                        blocks as usize,
+                    )
+                    .await?;
                 for addr in at..end.min(first_in_tag_block(block + blocks)) {
                     let entry = self.entry(&read, block, addr);
                     out.push(entry.map(|e| (e.tag, e.version)));
@@ -119,8 +165,8 @@ impl DiskReader {
         })
     }
 
-    /// Returns a tag entry. If the replay has loaded its tag block, it comes from there, otherwise from `read`, which
-    /// begins with tag block `first`.
+    /// Returns a tag entry. If the replay has loaded its tag block, it comes from there, otherwise
+    /// from `read`, which begins with tag block `first`.
     fn entry(&self, read: &[u8], first: u32, addr: Addr) -> Option<TagEntry> {
         let block = tag_block_of(addr);
         let within = tag_bytes_of(addr).start;
@@ -134,7 +180,8 @@ impl DiskReader {
         self.core.entry_from(bytes?, addr)
     }
 
-    /// Reads neighbouring blocks of a copy, with one read if possible. `mirror` is needed for the checksum.
+    /// Reads neighbouring blocks of a copy, with one read if possible. `mirror` is needed for the
+    /// checksum.
     ///
     /// # Errors
     /// If the place is not on the disk.
@@ -152,7 +199,8 @@ impl DiskReader {
                 found.push(self.find(addr).await);
                 self.core.evict_tags();
             }
-            let is_home = |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
+            let is_home =
+                |found: &Lookup| matches!(found, Lookup::Entry(entry, None) if entry.has_data);
             let home = self.core.geometry.data_start + start;
             let run = match found.iter().filter(|found| is_home(found)).count() {
                 0 | 1 => None,
@@ -165,10 +213,14 @@ impl DiskReader {
                 let (entry, pending) = match found {
                     Lookup::Entry(entry, pending) => (entry, pending),
                     Lookup::Damaged(damage) => {
-                        blocks.push(OfflineBlock::Damaged { version: damage.version });
+                        blocks.push(OfflineBlock::Damaged {
+                            version: damage.version,
+                        });
                         continue;
                     }
-                    Lookup::NeedTags(_) => return Err(io::Error::other("the disk's tags cannot be loaded")),
+                    Lookup::NeedTags(_) => {
+                        return Err(io::Error::other("the disk's tags cannot be loaded"));
+                    }
                 };
                 let data = match &run {
                     _ if !is_home => pending,
@@ -176,7 +228,9 @@ impl DiskReader {
                     None => match self.device.read(home + i as u64, 1).await {
                         Ok(data) => Some(data),
                         Err(_) => {
-                            blocks.push(OfflineBlock::Damaged { version: entry.version });
+                            blocks.push(OfflineBlock::Damaged {
+                                version: entry.version,
+                            });
                             continue;
                         }
                     },
@@ -190,7 +244,9 @@ impl DiskReader {
     async fn find(&mut self, addr: Addr) -> Lookup {
         loop {
             match self.core.lookup(addr) {
-                Lookup::NeedTags(block) => load_tags(&*self.device, &mut self.core, [block].into()).await,
+                Lookup::NeedTags(block) => {
+                    load_tags(&*self.device, &mut self.core, [block].into()).await
+                }
                 found => return found,
             }
         }
@@ -200,16 +256,25 @@ impl DiskReader {
         base.checked_add(first.into())
             .and_then(|start| Some(start..start.checked_add(count.into())?))
             .filter(|place| place.end <= self.core.geometry.data_blocks)
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the place is not on this disk"))
+            .ok_or_else(|| {
+                io::Error::new(io::ErrorKind::InvalidInput, "the place is not on this disk")
+            })
     }
 }
 
 fn check(mirror: MirrorId, index: u32, entry: TagEntry, data: Option<Bytes>) -> OfflineBlock {
-    let TagEntry { version, tag, checksum, .. } = entry;
+    let TagEntry {
+        version,
+        tag,
+        checksum,
+        ..
+    } = entry;
     let right: Checksum = block_checksum(mirror, index, version, &tag, data.as_deref());
     if version != Version(0) && right != checksum {
         return OfflineBlock::Damaged { version };
     }
-    let data = data.filter(|_| tag.kind != Kind::Free).unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]));
+    let data = data
+        .filter(|_| tag.kind != Kind::Free)
+        .unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]));
     OfflineBlock::Good { data, tag, version }
 }

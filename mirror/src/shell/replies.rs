@@ -1,9 +1,11 @@
-//! Flow control for replies to the questions of other nodes. A slow link makes the replies wait, and then the questions.
+//! Flow control for replies to the questions of other nodes. A slow link makes the replies wait,
+//! and then the questions.
 //!
 //! Invariants:
-//! - Replies take at most their shares of the peer's window (`window`). Those of one size enter their link in the order in which
-//!   they were ready.
-//! - A disk prepares only a few large replies for each peer. So a slow peer or a disk that hangs holds up no other.
+//! - Replies take at most their shares of the peer's window (`window`). Those of one size enter
+//!   their link in the order in which they were ready.
+//! - A disk prepares only a few large replies for each peer. So a slow peer or a disk that hangs
+//!   holds up no other.
 //!
 //! Excludes: the replies to writes, which are tiny, and as few as the writer's groups in flight.
 
@@ -18,7 +20,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The bytes of replies that one disk reads for one peer, or that wait for space in the link.
 const PREPARED_BYTES: usize = 16 << 20;
-/// A reply of this size never waits for the window. The number of questions limits the memory of such replies.
+/// A reply of this size never waits for the window. The number of questions limits the memory of
+/// such replies.
 const TINY_BYTES: usize = 8 * BLOCK_SIZE;
 /// The approximate size of a block's entry in a list of tags or changes.
 const ENTRY_BYTES: usize = 64;
@@ -38,7 +41,10 @@ impl<K: Ord> Budgets<K> {
                 budget
             })
         };
-        budget.acquire_many_owned(bytes.min(total) as u32).await.ok()
+        budget
+            .acquire_many_owned(bytes.min(total) as u32)
+            .await
+            .ok()
     }
 }
 
@@ -61,15 +67,35 @@ pub(crate) struct Replies {
 impl Replies {
     pub(crate) fn new(cluster: Arc<dyn Cluster>) -> Replies {
         let transport = cluster.transport();
-        Replies { cluster, transport, prepared: Budgets(Mutex::default()), in_link: Budgets(Mutex::default()) }
+        Replies {
+            cluster,
+            transport,
+            prepared: Budgets(Mutex::default()),
+            in_link: Budgets(Mutex::default()),
+        }
     }
 
     /// Serves a question, and returns when the reply is in the link.
-    pub(crate) async fn answer(&self, server: &Server, rpc: &Rpc, Question { from, id, epoch, disk, request }: Question) {
+    pub(crate) async fn answer(
+        &self,
+        server: &Server,
+        rpc: &Rpc,
+        Question {
+            from,
+            id,
+            epoch,
+            disk,
+            request,
+        }: Question,
+    ) {
         let expected = reply_bytes(&request);
         let _prepared = match expected {
             ..=TINY_BYTES => None,
-            _ => self.prepared.take((from, disk, Size::of(expected)), PREPARED_BYTES, expected).await,
+            _ => {
+                self.prepared
+                    .take((from, disk, Size::of(expected)), PREPARED_BYTES, expected)
+                    .await
+            }
         };
         let (reply, parts) = server.serve(epoch, disk, request).await;
         let message = Wire::Reply { id, epoch, reply }.encode(parts);
@@ -95,7 +121,9 @@ impl Replies {
 fn reply_bytes(request: &Request) -> usize {
     match request {
         Request::Read { blocks, .. } => blocks.len() * BLOCK_SIZE,
-        Request::Tags { count, .. } | Request::Changed { count, .. } => *count as usize * ENTRY_BYTES,
+        Request::Tags { count, .. } | Request::Changed { count, .. } => {
+            *count as usize * ENTRY_BYTES
+        }
         Request::Uncertain { .. } => UNCERTAIN_BYTES,
         _ => 0,
     }

@@ -1,21 +1,27 @@
 //! Brings copies on this node's disks up to date after they missed writes.
 //!
-//! The copy already gets every new write. Other blocks can differ only if their version, here or at the source, is recent.
-//! A version is recent if its epoch is the one in which the copy was last in sync, or a later one. So it is enough to
-//! compare tags, and only blocks that differ are transferred.
+//! The copy already gets every new write. Other blocks can differ only if their version, here or at
+//! the source, is recent. A version is recent if its epoch is the one in which the copy was last in
+//! sync, or a later one. So it is enough to compare tags, and only blocks that differ are
+//! transferred.
 //!
 //! Invariants:
-//! - Resync never overwrites a block that was written since the copy came back with a source's older contents.
+//! - Resync never overwrites a block that was written since the copy came back with a source's
+//!   older contents.
 //! - A copy is reported as in sync only after everything that was found is durable here.
-//! - Resync copies no version that is still uncertain. The copy gets such a version from its writer, like all others.
-//! - The work can be interrupted at any time: blocks that were copied no longer differ. The next epoch continues at the same
-//!   place, as long as that is safe (`progress`).
+//! - Resync copies no version that is still uncertain. The copy gets such a version from its
+//!   writer, like all others.
+//! - The work can be interrupted at any time: blocks that were copied no longer differ. The next
+//!   epoch continues at the same place, as long as that is safe (`progress`).
 
 use crate::api::Version;
 use crate::events::MirrorEvent;
 use crate::format::{block_checksum, digest};
 use crate::log::RecordKind;
-use crate::message::{Change, Damage, Found, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode, Writer};
+use crate::message::{
+    Change, Damage, Found, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, WriteHead, WriteMode,
+    Writer,
+};
 use crate::replica::{Incoming, counter};
 use crate::shell::client::{Client, sources};
 use crate::shell::disk::{Got, Outcome};
@@ -35,48 +41,61 @@ use tokio::time::Instant;
 
 /// Number of pieces in flight at the same time, so that both disks and the network work at once.
 const PIECES: usize = 4;
-/// Beside busy programs, a resync works a third of the time. It yields less than a scrub, because copies are missing.
+/// Beside busy programs, a resync works a third of the time. It yields less than a scrub, because
+/// copies are missing.
 const PAUSES_MAX: u32 = 2;
 /// Maximum time, roughly, that finished copies wait for others to be reported with them.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// Interval between events that report progress.
 const TELL_EVERY: Duration = Duration::from_secs(2);
-/// Maximum time that a resync waits for the layers above to recover, so that it does not compete with them. Programs wait
-/// for those layers, but nobody waits for the resync.
+/// Maximum time that a resync waits for the layers above to recover, so that it does not compete
+/// with them. Programs wait for those layers, but nobody waits for the resync.
 const OTHERS_FIRST: Duration = Duration::from_secs(1);
 /// Pause before a retry.
 const RETRY: Duration = Duration::from_millis(50);
 /// Interval between checks for writes that are in flight.
 const ARRIVAL_POLL: Duration = Duration::from_millis(5);
-/// Number of checks after which a resync no longer waits for writes that are in flight. It then compares them again.
+/// Number of checks after which a resync no longer waits for writes that are in flight. It then
+/// compares them again.
 const ARRIVAL_TRIES: u32 = 2_000;
 
 /// A block that the comparison of tags has not settled.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Finding {
     Differs,
-    /// The tags agree. But a disk that has failed before may have a block's tag without its contents.
+    /// The tags agree. But a disk that has failed before may have a block's tag without its
+    /// contents.
     Doubtful,
 }
 
-/// Resyncs all copies here that need it, one after the other. The caller drops this future when a newer epoch begins.
+/// Resyncs all copies here that need it, one after the other. The caller drops this future when a
+/// newer epoch begins.
 pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
     client.server.adopt();
     let mut left = client.server.copies();
     left.retain(|(_, _, copy)| copy.is_syncing() && !copy.disk.is_faulted());
     for (mirror, disk, copy) in &left {
-        let MemberState::Syncing { since } = copy.state else { continue };
-        let _ = client.events.send(MirrorEvent::ResyncStarted { mirror: *mirror, disk: *disk, since });
+        let MemberState::Syncing { since } = copy.state else {
+            continue;
+        };
+        let _ = client.events.send(MirrorEvent::ResyncStarted {
+            mirror: *mirror,
+            disk: *disk,
+            since,
+        });
     }
     if !left.is_empty() {
         let mut views = client.cluster.view();
-        let recovered = views.wait_for(|now| now.epoch() > view.epoch() || now.recovered >= Layer::Fs);
+        let recovered =
+            views.wait_for(|now| now.epoch() > view.epoch() || now.recovered >= Layer::Fs);
         let _ = tokio::time::timeout(OTHERS_FIRST, recovered).await;
     }
-    // Each report starts a new epoch. So finished copies are reported together. Those that an earlier epoch has finished wait for
-    // no others, or frequent epochs would delay them for good.
+    // Each report starts a new epoch. So finished copies are reported together. Those that an
+    // earlier epoch has finished wait for no others, or frequent epochs would delay them for good.
     let is_finished = |mirror, disk| {
-        Job::of(&view.config, mirror, disk).map(|job| client.server.progress.of(job)).is_some_and(|p| p.scanned == p.blocks)
+        Job::of(&view.config, mirror, disk)
+            .map(|job| client.server.progress.of(job))
+            .is_some_and(|p| p.scanned == p.blocks)
     };
     left.sort_by_key(|(mirror, disk, _)| !is_finished(*mirror, *disk));
     let (mut done, mut due) = (Vec::new(), Instant::now());
@@ -97,7 +116,11 @@ pub(crate) async fn resync(client: &Client, view: &Arc<View>) {
             match result {
                 Some(copied) => {
                     tracing::info!("{mirror} on {disk} is up to date: {copied} blocks copied");
-                    let _ = client.events.send(MirrorEvent::ResyncFinished { mirror, disk, copied });
+                    let _ = client.events.send(MirrorEvent::ResyncFinished {
+                        mirror,
+                        disk,
+                        copied,
+                    });
                     if done.is_empty() && !was_finished {
                         due = Instant::now() + REPORT_AFTER;
                     }
@@ -120,30 +143,67 @@ async fn report(client: &Client, view: &View, done: &mut Vec<(MirrorId, DiskId)>
     if done.is_empty() {
         return;
     }
-    match client.cluster.propose(Command::MembersSynced { copies: done.clone(), epoch: view.epoch() }).await {
+    match client
+        .cluster
+        .propose(Command::MembersSynced {
+            copies: done.clone(),
+            epoch: view.epoch(),
+        })
+        .await
+    {
         Ok(_) => done.clear(),
-        Err(e) => tracing::warn!("{} copies are up to date, but that could not be recorded yet: {e}", done.len()),
+        Err(e) => tracing::warn!(
+            "{} copies are up to date, but that could not be recorded yet: {e}",
+            done.len()
+        ),
     }
 }
 
-/// Resyncs the rest of one copy, and returns the number of blocks copied. Returns `None` if the caller must try again.
-async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy: &Copy) -> Option<u64> {
-    let MemberState::Syncing { since } = copy.state else { return None };
+/// Resyncs the rest of one copy, and returns the number of blocks copied. Returns `None` if the
+/// caller must try again.
+async fn one(
+    client: &Client,
+    view: &View,
+    mirror: MirrorId,
+    disk: DiskId,
+    copy: &Copy,
+) -> Option<u64> {
+    let MemberState::Syncing { since } = copy.state else {
+        return None;
+    };
     let attempt = client.server.progress.attempt(view, mirror, disk)?;
-    let work = Work { client, view, mirror, copy, attempt: &attempt, started: Instant::now() };
+    let work = Work {
+        client,
+        view,
+        mirror,
+        copy,
+        attempt: &attempt,
+        started: Instant::now(),
+    };
     let (mut told, mut pace) = (work.started, Pace::new(client, mirror, PAUSES_MAX));
     let mut tell = || {
         if told.elapsed() >= TELL_EVERY {
             told = Instant::now();
-            let _ = client.events.send(MirrorEvent::ResyncProgress { mirror, disk, progress: attempt.progress() });
+            let _ = client.events.send(MirrorEvent::ResyncProgress {
+                mirror,
+                disk,
+                progress: attempt.progress(),
+            });
         }
     };
     let mut first = attempt.start.agreed;
     while first < copy.blocks {
         let end = first + (TAGS_MAX - first % TAGS_MAX).min(copy.blocks - first);
         let mut findings = compare(client, view, mirror, copy, first, end - first, since).await?;
-        findings.retain(|(index, finding)| *finding == Finding::Differs || *index >= attempt.start.intact);
-        attempt.found(findings.iter().filter(|(_, finding)| *finding == Finding::Differs).count());
+        findings.retain(|(index, finding)| {
+            *finding == Finding::Differs || *index >= attempt.start.intact
+        });
+        attempt.found(
+            findings
+                .iter()
+                .filter(|(_, finding)| *finding == Finding::Differs)
+                .count(),
+        );
         attempt.advance(findings.first().map_or(end, |(index, _)| *index));
         if !copy.is_unchanged(first, end - first, since) {
             pace.give_way().await;
@@ -151,7 +211,8 @@ async fn one(client: &Client, view: &View, mirror: MirrorId, disk: DiskId, copy:
         let mut rest = &findings[..];
         for some in findings.chunks(PIECES * READ_BLOCKS_MAX) {
             rest = &rest[some.len()..];
-            work.settle(some, rest.first().map_or(end, |(index, _)| *index)).await?;
+            work.settle(some, rest.first().map_or(end, |(index, _)| *index))
+                .await?;
             tell();
             pace.give_way().await;
         }
@@ -172,18 +233,24 @@ struct Work<'a> {
 }
 
 impl Work<'_> {
-    /// Settles all findings below `end`. The place moves with each piece, because a slow disk or link may finish only one in an
-    /// epoch. Returns `None` if the caller must try again.
+    /// Settles all findings below `end`. The place moves with each piece, because a slow disk or
+    /// link may finish only one in an epoch. Returns `None` if the caller must try again.
     async fn settle(&self, findings: &[(u32, Finding)], end: u32) -> Option<()> {
         let pieces = findings.chunks(READ_BLOCKS_MAX);
-        let unsettled = &Mutex::new(pieces.clone().map(|piece| piece[0].0).collect::<BTreeSet<u32>>());
+        let unsettled = &Mutex::new(
+            pieces
+                .clone()
+                .map(|piece| piece[0].0)
+                .collect::<BTreeSet<u32>>(),
+        );
         let mut work: Vec<BoxFuture<'_, Option<()>>> = Vec::new();
         for piece in pieces {
             work.push(Box::pin(async move {
                 self.settle_piece(piece).await?;
                 let mut unsettled = unsettled.lock();
                 unsettled.remove(&piece[0].0);
-                self.attempt.advance(unsettled.first().copied().unwrap_or(end));
+                self.attempt
+                    .advance(unsettled.first().copied().unwrap_or(end));
                 Some(())
             }));
         }
@@ -191,14 +258,20 @@ impl Work<'_> {
     }
 
     async fn settle_piece(&self, piece: &[(u32, Finding)]) -> Option<()> {
-        let with =
-            |wanted| -> Vec<u32> { piece.iter().filter(|(_, finding)| *finding == wanted).map(|(index, _)| *index).collect() };
+        let with = |wanted| -> Vec<u32> {
+            piece
+                .iter()
+                .filter(|(_, finding)| *finding == wanted)
+                .map(|(index, _)| *index)
+                .collect()
+        };
         let mut blocks = damaged(self.mirror, self.copy, &with(Finding::Doubtful)).await?;
         self.attempt.found(blocks.len());
         blocks.extend(with(Finding::Differs));
         blocks.sort_unstable();
         let copied = fetch(self.client, self.view, self.mirror, self.copy, &blocks).await?;
-        self.attempt.copied(blocks.len(), copied, self.started.elapsed());
+        self.attempt
+            .copied(blocks.len(), copied, self.started.elapsed());
         Some(())
     }
 }
@@ -214,9 +287,20 @@ async fn compare(
     since: Epoch,
 ) -> Option<Vec<(u32, Finding)>> {
     let mut theirs: Option<Vec<Change>> = None;
-    for source in sources(view, mirror).into_iter().filter(|s| s.state == MemberState::InSync) {
-        let request = Request::Changed { mirror, first, count, since };
-        if let Some((Reply::Changed(changes), _)) = client.ask(view.epoch(), source.node, source.disk, request).await {
+    for source in sources(view, mirror)
+        .into_iter()
+        .filter(|s| s.state == MemberState::InSync)
+    {
+        let request = Request::Changed {
+            mirror,
+            first,
+            count,
+            since,
+        };
+        if let Some((Reply::Changed(changes), _)) = client
+            .ask(view.epoch(), source.node, source.disk, request)
+            .await
+        {
             theirs = Some(changes);
             break;
         }
@@ -248,25 +332,50 @@ async fn damaged(mirror: MirrorId, copy: &Copy, blocks: &[u32]) -> Option<Vec<u3
     let places: Vec<_> = blocks.iter().map(|index| copy.addr(*index)).collect();
     let read = copy.disk.read(&places).await.ok()?;
     let is_whole = |index: u32, got: &Got| match got {
-        Got::Block(e, data) => block_checksum(mirror, index, e.version, &e.tag, data.as_deref()) == e.checksum,
+        Got::Block(e, data) => {
+            block_checksum(mirror, index, e.version, &e.tag, data.as_deref()) == e.checksum
+        }
         Got::Damaged(_) => false,
     };
-    Some(blocks.iter().zip(read).filter(|(index, got)| !is_whole(**index, got)).map(|(index, _)| *index).collect())
+    Some(
+        blocks
+            .iter()
+            .zip(read)
+            .filter(|(index, got)| !is_whole(**index, got))
+            .map(|(index, _)| *index)
+            .collect(),
+    )
 }
 
-/// Copies blocks from the sources, and returns their number. Returns `None` if the caller must try again.
-async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, blocks: &[u32]) -> Option<u64> {
+/// Copies blocks from the sources, and returns their number. Returns `None` if the caller must try
+/// again.
+async fn fetch(
+    client: &Client,
+    view: &View,
+    mirror: MirrorId,
+    copy: &Copy,
+    blocks: &[u32],
+) -> Option<u64> {
     let mut wanted = blocks.to_vec();
     let mut damaged: BTreeMap<u32, Damage> = BTreeMap::new();
     let mut under_way: Vec<(u32, Version)> = Vec::new();
     let mut copied = 0;
     let mut all_answered = true;
-    for source in sources(view, mirror).into_iter().filter(|s| s.state == MemberState::InSync) {
+    for source in sources(view, mirror)
+        .into_iter()
+        .filter(|s| s.state == MemberState::InSync)
+    {
         if wanted.is_empty() {
             break;
         }
-        let request = Request::Read { mirror, blocks: wanted.clone(), uncertain: true };
-        let answer = client.ask(view.epoch(), source.node, source.disk, request).await;
+        let request = Request::Read {
+            mirror,
+            blocks: wanted.clone(),
+            uncertain: true,
+        };
+        let answer = client
+            .ask(view.epoch(), source.node, source.disk, request)
+            .await;
         let Some((Reply::Blocks(found), parts)) =
             answer.filter(|(r, _)| matches!(r, Reply::Blocks(f) if f.len() == wanted.len()))
         else {
@@ -276,7 +385,13 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
         let mut parts = with_digests(parts);
         let (mut slots, mut data, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         for (index, found) in std::mem::take(&mut wanted).into_iter().zip(found) {
-            if let Found::Block { uncertain: true, version, has_data, .. } = found {
+            if let Found::Block {
+                uncertain: true,
+                version,
+                has_data,
+                ..
+            } = found
+            {
                 if has_data {
                     parts.next();
                 }
@@ -288,7 +403,15 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
             match check_found(mirror, index, found, &mut parts) {
                 Ok((read, sum)) if counter(read.version) >= newest => {
                     let (checksum, has_data) = sum.unwrap_or_default();
-                    slots.push(Slot { index, len: 1, tag: read.tag, version: read.version, has_data, lost: false, checksum });
+                    slots.push(Slot {
+                        index,
+                        len: 1,
+                        tag: read.tag,
+                        version: read.version,
+                        has_data,
+                        lost: false,
+                        checksum,
+                    });
                     data.push(has_data.then_some(read.data));
                     damaged.remove(&index);
                 }
@@ -310,10 +433,15 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
     }
     arrival(copy, under_way).await?;
     keep_equal(client, view, mirror, copy, &mut damaged).await?;
-    // No source has the contents. From now on the copy must say so, because its own contents are older.
+    // No source has the contents. From now on the copy must say so, because its own contents are
+    // older.
     let lost = |(index, damage): (&u32, &Damage)| {
         let known = damage.version != Version(0);
-        let version = if known { damage.version } else { Version::new(view.epoch(), 0) };
+        let version = if known {
+            damage.version
+        } else {
+            Version::new(view.epoch(), 0)
+        };
         Slot {
             index: *index,
             len: 1,
@@ -328,19 +456,27 @@ async fn fetch(client: &Client, view: &View, mirror: MirrorId, copy: &Copy, bloc
     let data = vec![None; slots.len()];
     write(client, view, mirror, copy, slots, data).await?;
     for (index, damage) in damaged {
-        let _ = client.events.send(MirrorEvent::Corrupt { block: BlockNo::new(mirror, index), owner: damage.owner() });
+        let _ = client.events.send(MirrorEvent::Corrupt {
+            block: BlockNo::new(mirror, index),
+            owner: damage.owner(),
+        });
     }
     Some(copied)
 }
 
-/// Waits until the copy has received versions from their writers. If it copied them from the source, and both the source and the
-/// writer died, the other copies might never have them. Returns `None` if the caller must try again.
+/// Waits until the copy has received versions from their writers. If it copied them from the
+/// source, and both the source and the writer died, the other copies might never have them. Returns
+/// `None` if the caller must try again.
 async fn arrival(copy: &Copy, mut versions: Vec<(u32, Version)>) -> Option<()> {
     for _ in 0..ARRIVAL_TRIES {
         let mut missing = Vec::new();
         for (index, version) in versions {
             let ours = copy.disk.tags(copy.addr(index), 1).await.ok()?;
-            if ours.into_iter().flatten().all(|ours| ours.version < version) {
+            if ours
+                .into_iter()
+                .flatten()
+                .all(|ours| ours.version < version)
+            {
                 missing.push((index, version));
             }
         }
@@ -353,8 +489,9 @@ async fn arrival(copy: &Copy, mut versions: Vec<(u32, Version)>) -> Option<()> {
     None
 }
 
-/// If a source has lost only the tag of a block, its contents show whether the copy's block is current. Removes current
-/// blocks from `damaged`. Returns `None` if the disk has failed or the epoch has ended.
+/// If a source has lost only the tag of a block, its contents show whether the copy's block is
+/// current. Removes current blocks from `damaged`. Returns `None` if the disk has failed or the
+/// epoch has ended.
 async fn keep_equal(
     client: &Client,
     view: &View,
@@ -362,27 +499,48 @@ async fn keep_equal(
     copy: &Copy,
     damaged: &mut BTreeMap<u32, Damage>,
 ) -> Option<()> {
-    let suspects: Vec<u32> = damaged.iter().filter(|(_, d)| d.version == Version(0)).map(|(index, _)| *index).collect();
+    let suspects: Vec<u32> = damaged
+        .iter()
+        .filter(|(_, d)| d.version == Version(0))
+        .map(|(index, _)| *index)
+        .collect();
     if suspects.is_empty() {
         return Some(());
     }
     let places: Vec<_> = suspects.iter().map(|index| copy.addr(*index)).collect();
     let mut ours = Vec::new();
-    for (index, got) in suspects.into_iter().zip(copy.disk.read(&places).await.ok()?) {
+    for (index, got) in suspects
+        .into_iter()
+        .zip(copy.disk.read(&places).await.ok()?)
+    {
         if let Got::Block(entry, data) = got
             && (entry.version == Version(0)
-                || block_checksum(mirror, index, entry.version, &entry.tag, data.as_deref()) == entry.checksum)
+                || block_checksum(mirror, index, entry.version, &entry.tag, data.as_deref())
+                    == entry.checksum)
         {
             ours.push((index, data.as_deref().map(digest)));
         }
     }
-    for source in sources(view, mirror).into_iter().filter(|s| s.state == MemberState::InSync) {
-        let request = Request::Same { mirror, blocks: ours.clone() };
-        match client.ask(view.epoch(), source.node, source.disk, request).await?.0 {
+    for source in sources(view, mirror)
+        .into_iter()
+        .filter(|s| s.state == MemberState::InSync)
+    {
+        let request = Request::Same {
+            mirror,
+            blocks: ours.clone(),
+        };
+        match client
+            .ask(view.epoch(), source.node, source.disk, request)
+            .await?
+            .0
+        {
             Reply::Same(same) => {
-                ours.iter().zip(same).filter(|(_, same)| *same).for_each(|((index, _), _)| {
-                    damaged.remove(index);
-                });
+                ours.iter()
+                    .zip(same)
+                    .filter(|(_, same)| *same)
+                    .for_each(|((index, _), _)| {
+                        damaged.remove(index);
+                    });
             }
             _ => return None,
         }
@@ -390,7 +548,8 @@ async fn keep_equal(
     Some(())
 }
 
-/// Writes blocks to the copy, as its sources have them. Returns `None` if the disk has failed or the epoch has ended.
+/// Writes blocks to the copy, as its sources have them. Returns `None` if the disk has failed or
+/// the epoch has ended.
 async fn write(
     client: &Client,
     view: &View,
@@ -413,7 +572,13 @@ async fn write(
         slots,
     };
     let (base, is_syncing) = (copy.base, copy.is_syncing());
-    let incoming =
-        Incoming { kind: RecordKind::Write, head, data: data.into_iter().collect(), base, epoch: view.epoch(), is_syncing };
+    let incoming = Incoming {
+        kind: RecordKind::Write,
+        head,
+        data: data.into_iter().collect(),
+        base,
+        epoch: view.epoch(),
+        is_syncing,
+    };
     (client.server.write_copy(&copy.disk, incoming).await == Outcome::Written).then_some(())
 }

@@ -1,9 +1,11 @@
 //! Requests to the disk servers of other nodes, and their replies.
 //!
-//! A link sends its messages in order. So a small reply takes another channel while large writes wait in the link to its peer. A
-//! hand-over would otherwise wait for the data of the node that has the other copy.
+//! A link sends its messages in order. So a small reply takes another channel while large writes
+//! wait in the link to its peer. A hand-over would otherwise wait for the data of the node that has
+//! the other copy.
 //!
-//! Invariant: every request gets exactly one result: the peer's reply, or `None` when the session ends.
+//! Invariant: every request gets exactly one result: the peer's reply, or `None` when the session
+//! ends.
 //!
 //! Excludes: retries of lost requests.
 
@@ -34,23 +36,54 @@ pub(crate) struct Rpc {
 
 impl Rpc {
     pub(crate) fn new(transport: Arc<dyn Transport>) -> Self {
-        Rpc { transport, calls: Calls::default(), large_writes: Mutex::default(), may_overtake: AtomicBool::new(false) }
+        Rpc {
+            transport,
+            calls: Calls::default(),
+            large_writes: Mutex::default(),
+            may_overtake: AtomicBool::new(false),
+        }
     }
 
     /// The channel for a small reply to a peer.
     pub(crate) fn reply_channel(&self, peer: NodeId) -> Channel {
-        let would_wait = self.large_writes.lock().get(&peer).is_some_and(|writes| Arc::strong_count(writes) > 1);
-        if would_wait && self.may_overtake.load(Ordering::Relaxed) { Channel::Reply } else { Channel::Mirror }
+        let would_wait = self
+            .large_writes
+            .lock()
+            .get(&peer)
+            .is_some_and(|writes| Arc::strong_count(writes) > 1);
+        if would_wait && self.may_overtake.load(Ordering::Relaxed) {
+            Channel::Reply
+        } else {
+            Channel::Mirror
+        }
     }
 
     fn send(&self, node: NodeId, wire: &Wire, parts: Vec<Bytes>) {
-        self.transport.send(node, Channel::Mirror, wire.encode(parts));
+        self.transport
+            .send(node, Channel::Mirror, wire.encode(parts));
     }
 
     /// Sends a request. Calls `on_reply` later, never from within this call.
-    pub(crate) fn ask(&self, node: NodeId, epoch: Epoch, disk: DiskId, request: Request, parts: Vec<Bytes>, on_reply: OnReply) {
+    pub(crate) fn ask(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        disk: DiskId,
+        request: Request,
+        parts: Vec<Bytes>,
+        on_reply: OnReply,
+    ) {
         let id = self.calls.expect((node, epoch), on_reply);
-        self.send(node, &Wire::Request { id, epoch, disk, request }, parts);
+        self.send(
+            node,
+            &Wire::Request {
+                id,
+                epoch,
+                disk,
+                request,
+            },
+            parts,
+        );
     }
 
     /// Like `ask`, for a group that has space in the peer's window until `reservation` is dropped.
@@ -64,31 +97,69 @@ impl Rpc {
         on_reply: OnReply,
     ) {
         let id = self.calls.expect((to.node, epoch), on_reply);
-        let message = Wire::Request { id, epoch, disk: to.disk, request: Request::Write(head) }.encode(parts);
-        let large =
-            (Size::of(message.len()) == Size::Large).then(|| self.large_writes.lock().entry(to.node).or_default().clone());
+        let message = Wire::Request {
+            id,
+            epoch,
+            disk: to.disk,
+            request: Request::Write(head),
+        }
+        .encode(parts);
+        let large = (Size::of(message.len()) == Size::Large)
+            .then(|| self.large_writes.lock().entry(to.node).or_default().clone());
         self.transport.send_counted(
             to.node,
             Channel::Mirror,
             message,
-            if large.is_some() { Box::new((reservation, large)) } else { reservation },
+            if large.is_some() {
+                Box::new((reservation, large))
+            } else {
+                reservation
+            },
         );
     }
 
     /// Sends a request that gets no reply.
     pub(crate) fn tell(&self, node: NodeId, epoch: Epoch, disk: DiskId, request: Request) {
-        self.send(node, &Wire::Request { id: 0, epoch, disk, request }, Vec::new());
+        self.send(
+            node,
+            &Wire::Request {
+                id: 0,
+                epoch,
+                disk,
+                request,
+            },
+            Vec::new(),
+        );
     }
 
     /// Sends a request and waits for the reply.
-    pub(crate) async fn call(&self, node: NodeId, epoch: Epoch, disk: DiskId, request: Request) -> Option<Answer> {
+    pub(crate) async fn call(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        disk: DiskId,
+        request: Request,
+    ) -> Option<Answer> {
         let call = self.calls.begin((node, epoch));
-        self.send(node, &Wire::Request { id: call.number, epoch, disk, request }, Vec::new());
+        self.send(
+            node,
+            &Wire::Request {
+                id: call.number,
+                epoch,
+                disk,
+                request,
+            },
+            Vec::new(),
+        );
         call.await
     }
 
     /// Sends a reply that is too small to need space in the peer's window.
     pub(crate) fn answer(&self, node: NodeId, id: u64, epoch: Epoch, reply: Reply) {
-        self.transport.send(node, self.reply_channel(node), Wire::Reply { id, epoch, reply }.encode(Vec::new()));
+        self.transport.send(
+            node,
+            self.reply_channel(node),
+            Wire::Reply { id, epoch, reply }.encode(Vec::new()),
+        );
     }
 }

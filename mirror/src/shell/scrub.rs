@@ -17,7 +17,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of comparisons before a difference in versions counts as damage. Until then, writes may be in flight.
+/// Number of comparisons before a difference in versions counts as damage. Until then, writes may
+/// be in flight.
 const TRIES: u32 = 5;
 const RETRY: Duration = Duration::from_millis(50);
 /// Beside busy programs, a scrub works a tenth of the time.
@@ -30,16 +31,30 @@ type Answer = Result<(BlockRead, Option<(Checksum, bool)>), Damage>;
 
 /// Scrubs all mirrors that have an in-sync copy here.
 pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
-    let copies: Vec<_> = client.server.copies().into_iter().filter(|(_, _, c)| c.state == MemberState::InSync).collect();
+    let copies: Vec<_> = client
+        .server
+        .copies()
+        .into_iter()
+        .filter(|(_, _, c)| c.state == MemberState::InSync)
+        .collect();
     let blocks = copies.iter().map(|(_, _, c)| u64::from(c.blocks)).sum();
-    *report.lock() = ScrubReport { running: true, blocks, ..ScrubReport::default() };
+    *report.lock() = ScrubReport {
+        running: true,
+        blocks,
+        ..ScrubReport::default()
+    };
     for (mirror, _, copy) in copies {
         let (mut first, mut work, mut pace) = (0, 0, Pace::new(client, mirror, PAUSES_MAX));
         while first < copy.blocks {
             let count = (READ_BLOCKS_MAX as u32).min(copy.blocks - first);
             // A block with a damaged tag counts as allocated, so it is checked.
-            let Ok(tags) = copy.disk.tags(copy.addr(first), count).await else { break };
-            let used = tags.into_iter().zip(first..).filter(|(t, _)| t.is_none_or(|t| t.tag.kind != Kind::Free));
+            let Ok(tags) = copy.disk.tags(copy.addr(first), count).await else {
+                break;
+            };
+            let used = tags
+                .into_iter()
+                .zip(first..)
+                .filter(|(t, _)| t.is_none_or(|t| t.tag.kind != Kind::Free));
             let blocks: Vec<u32> = used.map(|(_, i)| i).collect();
             work += blocks.len() + count.div_ceil(TAGS_PER_BLOCK) as usize;
             if !blocks.is_empty() {
@@ -58,38 +73,82 @@ pub(crate) async fn scrub(client: &Client, report: &Mutex<ScrubReport>) {
     (report.running, report.finished) = (false, true);
 }
 
-/// Checks all copies of the blocks in an area of one of this node's disks, and repairs damaged ones. Leaves copies that
-/// are being synced to resync.
+/// Checks all copies of the blocks in an area of one of this node's disks, and repairs damaged
+/// ones. Leaves copies that are being synced to resync.
 pub(crate) async fn repair_area(client: &Client, disk: DiskId, area: Range<u64>) {
     if client.ready().await.is_err() {
         return;
     }
     let report = Mutex::new(ScrubReport::default());
-    let copies = client.server.copies().into_iter().filter(|(_, d, c)| *d == disk && c.state == MemberState::InSync);
+    let copies = client
+        .server
+        .copies()
+        .into_iter()
+        .filter(|(_, d, c)| *d == disk && c.state == MemberState::InSync);
     for (mirror, _, copy) in copies {
-        let (first, end) = (area.start.max(copy.base), area.end.min(copy.addr(copy.blocks)));
+        let (first, end) = (
+            area.start.max(copy.base),
+            area.end.min(copy.addr(copy.blocks)),
+        );
         if first < end {
-            stretch(client, mirror, (first..end).map(|addr| (addr - copy.base) as u32).collect(), &report).await;
+            stretch(
+                client,
+                mirror,
+                (first..end).map(|addr| (addr - copy.base) as u32).collect(),
+                &report,
+            )
+            .await;
         }
     }
     let left = report.lock().unrepaired;
     if left > 0 {
-        tracing::error!("{disk}: {left} damaged blocks could not be repaired yet; the next read or scrub will retry");
+        tracing::error!(
+            "{disk}: {left} damaged blocks could not be repaired yet; the next read or scrub will \
+             retry"
+        );
     }
 }
 
 /// See `Mirrors::compare`. A copy that does not reply counts as a disagreement.
-pub(crate) async fn compare(client: &Client, first: BlockNo, count: u32) -> Result<bool, MirrorError> {
-    let (view, BlockNo { mirror, index: first }) = (client.ready().await?, first);
+pub(crate) async fn compare(
+    client: &Client,
+    first: BlockNo,
+    count: u32,
+) -> Result<bool, MirrorError> {
+    let (
+        view,
+        BlockNo {
+            mirror,
+            index: first,
+        },
+    ) = (client.ready().await?, first);
     let mut copies = Vec::new();
     for source in client.sources(&view, mirror, 0) {
-        match client.ask(view.epoch(), source.node, source.disk, Request::Tags { mirror, first, count }).await {
+        match client
+            .ask(
+                view.epoch(),
+                source.node,
+                source.disk,
+                Request::Tags {
+                    mirror,
+                    first,
+                    count,
+                },
+            )
+            .await
+        {
             Some((Reply::Tags(tags), _)) if tags.len() == count as usize => copies.push(tags),
             _ => return Ok(false),
         }
     }
-    let Some((one, others)) = copies.split_first() else { return Ok(false) };
-    let differs = |n: &u32| others.iter().any(|other| other[*n as usize] != one[*n as usize]);
+    let Some((one, others)) = copies.split_first() else {
+        return Ok(false);
+    };
+    let differs = |n: &u32| {
+        others
+            .iter()
+            .any(|other| other[*n as usize] != one[*n as usize])
+    };
     let blocks: Vec<u32> = (0..count).filter(differs).map(|n| first + n).collect();
     for some in blocks.chunks(READ_BLOCKS_MAX) {
         stretch(client, mirror, some.to_vec(), &Mutex::default()).await;
@@ -97,16 +156,32 @@ pub(crate) async fn compare(client: &Client, first: BlockNo, count: u32) -> Resu
     Ok(blocks.is_empty())
 }
 
-pub(crate) async fn stretch(client: &Client, mirror: MirrorId, mut blocks: Vec<u32>, report: &Mutex<ScrubReport>) {
+pub(crate) async fn stretch(
+    client: &Client,
+    mirror: MirrorId,
+    mut blocks: Vec<u32>,
+    report: &Mutex<ScrubReport>,
+) {
     report.lock().checked += blocks.len() as u64;
     for attempt in 1..=TRIES {
-        let Ok(view) = client.ready().await else { return };
-        let copies: Vec<Source> = sources(&view, mirror).into_iter().filter(|s| s.state == MemberState::InSync).collect();
+        let Ok(view) = client.ready().await else {
+            return;
+        };
+        let copies: Vec<Source> = sources(&view, mirror)
+            .into_iter()
+            .filter(|s| s.state == MemberState::InSync)
+            .collect();
         let mut answers: Vec<Vec<(Source, Answer)>> = blocks.iter().map(|_| Vec::new()).collect();
         let mut uncertain = vec![false; blocks.len()];
         for source in &copies {
-            let request = Request::Read { mirror, blocks: blocks.clone(), uncertain: true };
-            let reply = client.ask(view.epoch(), source.node, source.disk, request).await;
+            let request = Request::Read {
+                mirror,
+                blocks: blocks.clone(),
+                uncertain: true,
+            };
+            let reply = client
+                .ask(view.epoch(), source.node, source.disk, request)
+                .await;
             let Some((Reply::Blocks(found), parts)) =
                 reply.filter(|(r, _)| matches!(r, Reply::Blocks(f) if f.len() == blocks.len()))
             else {
@@ -114,13 +189,29 @@ pub(crate) async fn stretch(client: &Client, mirror: MirrorId, mut blocks: Vec<u
             };
             let mut parts = with_digests(parts);
             for (i, found) in found.into_iter().enumerate() {
-                uncertain[i] |= matches!(found, Found::Block { uncertain: true, .. });
+                uncertain[i] |= matches!(
+                    found,
+                    Found::Block {
+                        uncertain: true,
+                        ..
+                    }
+                );
                 answers[i].push((*source, check_found(mirror, blocks[i], found, &mut parts)));
             }
         }
         let mut again = Vec::new();
         for (i, answers) in answers.into_iter().enumerate() {
-            if !settle(client, &view, mirror, blocks[i], answers, uncertain[i] || attempt < TRIES, report).await {
+            if !settle(
+                client,
+                &view,
+                mirror,
+                blocks[i],
+                answers,
+                uncertain[i] || attempt < TRIES,
+                report,
+            )
+            .await
+            {
                 again.push(blocks[i]);
             }
         }
@@ -132,7 +223,8 @@ pub(crate) async fn stretch(client: &Client, mirror: MirrorId, mut blocks: Vec<u
     }
 }
 
-/// Compares the copies of a block, and repairs bad ones. Returns false if the caller must check again later.
+/// Compares the copies of a block, and repairs bad ones. Returns false if the caller must check
+/// again later.
 async fn settle(
     client: &Client,
     view: &Arc<View>,
@@ -142,12 +234,24 @@ async fn settle(
     moving: bool,
     report: &Mutex<ScrubReport>,
 ) -> bool {
-    let newest = answers.iter().filter_map(|(_, a)| a.as_ref().ok()).max_by_key(|(r, _)| (counter(r.version), r.version));
+    let newest = answers
+        .iter()
+        .filter_map(|(_, a)| a.as_ref().ok())
+        .max_by_key(|(r, _)| (counter(r.version), r.version));
     let Some((read, sum)) = newest.cloned() else {
         report.lock().unrepaired += answers.len() as u64;
-        let owner = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).map(Damage::owner).max();
-        if let Some(owner) = owner.filter(|_| answers.len() == client.sources(view, mirror, 0).len()) {
-            let _ = client.events.send(MirrorEvent::Corrupt { block: BlockNo::new(mirror, index), owner });
+        let owner = answers
+            .iter()
+            .filter_map(|(_, answer)| answer.as_ref().err())
+            .map(Damage::owner)
+            .max();
+        if let Some(owner) =
+            owner.filter(|_| answers.len() == client.sources(view, mirror, 0).len())
+        {
+            let _ = client.events.send(MirrorEvent::Corrupt {
+                block: BlockNo::new(mirror, index),
+                owner,
+            });
         }
         return true;
     };
@@ -155,7 +259,9 @@ async fn settle(
     for (source, answer) in answers {
         match answer {
             // The good copy may still get the version that the damaged one has.
-            Err(damage) if moving && counter(damage.version) > counter(read.version) => return false,
+            Err(damage) if moving && counter(damage.version) > counter(read.version) => {
+                return false;
+            }
             Err(damage) => bad.push((source, damage.version)),
             // This copy has missed a write. A write that is in flight looks the same.
             Ok((theirs, _)) if theirs.version != read.version => {
@@ -169,7 +275,9 @@ async fn settle(
     }
     if !bad.is_empty() {
         let wanted = bad.len() as u64;
-        let repaired = client.repair(view.epoch(), mirror, index, &read, sum, bad).await;
+        let repaired = client
+            .repair(view.epoch(), mirror, index, &read, sum, bad)
+            .await;
         let mut report = report.lock();
         report.repaired += repaired;
         report.unrepaired += wanted - repaired;

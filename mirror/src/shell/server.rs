@@ -1,8 +1,8 @@
 //! The server of this node's disks: fences by epoch, checks requests and runs them.
 //!
 //! Invariants:
-//! - A request of an older epoch than the adopted one is refused. Adoption and the acceptance of writes exclude each
-//!   other. So after adoption, no write of an older epoch is accepted.
+//! - A request of an older epoch than the adopted one is refused. Adoption and the acceptance of
+//!   writes exclude each other. So after adoption, no write of an older epoch is accepted.
 //! - Writes are queued in arrival order. A group is refused if the one before it has not arrived.
 //! - No callback runs while the state is locked.
 
@@ -13,7 +13,8 @@ use crate::events::MirrorEvent;
 use crate::format::Addr;
 use crate::log::RecordKind;
 use crate::message::{
-    Change, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, UNCERTAIN_BYTES, WriteHead, WriteMode, Writer,
+    Change, Found, FoundTag, READ_BLOCKS_MAX, Reply, Request, Slot, TAGS_MAX, UNCERTAIN_BYTES,
+    WriteHead, WriteMode, Writer,
 };
 use crate::probation::Probation;
 use crate::replica::{Incoming, counter};
@@ -83,22 +84,32 @@ impl Copy {
         matches!(self.state, MemberState::Syncing { .. })
     }
 
-    /// Whether no block of a range can have a version from epoch `since` on. This reads nothing from the disk.
+    /// Whether no block of a range can have a version from epoch `since` on. This reads nothing
+    /// from the disk.
     pub(crate) fn is_unchanged(&self, first: u32, count: u32, since: Epoch) -> bool {
         let start = self.addr(first);
         // No block is written before the first epoch.
-        self.disk.with(|c| c.zones.are_older(start..start + u64::from(count), since.max(Epoch(1))))
+        self.disk.with(|c| {
+            c.zones
+                .are_older(start..start + u64::from(count), since.max(Epoch(1)))
+        })
     }
 
     /// The first block from `first` on that may have been written, or the size of the copy.
     pub(crate) fn skip_unwritten(&self, first: u32) -> u32 {
-        (self.disk.with(|c| c.zones.skip_unwritten(self.addr(first)..self.addr(self.blocks))) - self.base) as u32
+        (self.disk.with(|c| {
+            c.zones
+                .skip_unwritten(self.addr(first)..self.addr(self.blocks))
+        }) - self.base) as u32
     }
 }
 
 /// Whether a writer is alive according to a configuration.
 pub(crate) fn is_alive(config: &Config, writer: Writer) -> bool {
-    config.nodes.get(&writer.node).is_some_and(|n| n.up && n.incarnation == writer.incarnation)
+    config
+        .nodes
+        .get(&writer.node)
+        .is_some_and(|n| n.up && n.incarnation == writer.incarnation)
 }
 
 impl State {
@@ -110,16 +121,35 @@ impl State {
         if end > disk.with(|c| c.geometry.data_blocks) {
             return None;
         }
-        Some(Copy { disk: Arc::clone(disk), base: member.base, blocks: info.blocks, state: member.state })
+        Some(Copy {
+            disk: Arc::clone(disk),
+            base: member.base,
+            blocks: info.blocks,
+            state: member.state,
+        })
     }
 }
 
 impl Server {
-    pub(crate) fn new(cluster: Arc<dyn Cluster>, clock: Arc<AtomicU64>, events: broadcast::Sender<MirrorEvent>) -> Self {
+    pub(crate) fn new(
+        cluster: Arc<dyn Cluster>,
+        clock: Arc<AtomicU64>,
+        events: broadcast::Sender<MirrorEvent>,
+    ) -> Self {
         let view = cluster.view().borrow().clone();
-        // Nothing is adopted before the first call of `adopt`, so that the first view is treated like any other.
-        let none = View { me: view.me, config: Arc::new(Config::default()), recovered: Layer::None, member: false };
-        let state = State { view: Arc::new(none), disks: VecMap::new(), syncing: VecMap::new() };
+        // Nothing is adopted before the first call of `adopt`, so that the first view is treated
+        // like any other.
+        let none = View {
+            me: view.me,
+            config: Arc::new(Config::default()),
+            recovered: Layer::None,
+            member: false,
+        };
+        let state = State {
+            view: Arc::new(none),
+            disks: VecMap::new(),
+            syncing: VecMap::new(),
+        };
         Server {
             cluster,
             state: Mutex::new(state),
@@ -134,7 +164,8 @@ impl Server {
 
     /// Adds an open disk.
     pub(crate) fn add_disk(&self, id: DiskId, disk: Arc<Disk>) {
-        self.clock.fetch_max(disk.with(|c| c.clock()), Ordering::AcqRel);
+        self.clock
+            .fetch_max(disk.with(|c| c.clock()), Ordering::AcqRel);
         let mut state = self.state.lock();
         state.disks.insert(id, Arc::clone(&disk));
         self.progress.forget(id);
@@ -150,17 +181,24 @@ impl Server {
         self.state.lock().disks.remove(&id)
     }
 
-    /// Waits until all disks of this node on which the adopted epoch has copies are open. If a disk cannot be opened, the
-    /// cluster excludes it in a newer epoch.
+    /// Waits until all disks of this node on which the adopted epoch has copies are open. If a disk
+    /// cannot be opened, the cluster excludes it in a newer epoch.
     pub(crate) async fn all_open(&self) {
         loop {
             let opened = self.opened.notified();
             let closed = {
                 let state = self.state.lock();
                 let config = &state.view.config;
-                let mut used = config.mirrors.values().flat_map(|m| &m.members).map(|m| m.disk);
+                let mut used = config
+                    .mirrors
+                    .values()
+                    .flat_map(|m| &m.members)
+                    .map(|m| m.disk);
                 used.find(|id| {
-                    let here = config.disks.get(id).is_some_and(|d| d.node == state.view.me && !d.is_out());
+                    let here = config
+                        .disks
+                        .get(id)
+                        .is_some_and(|d| d.node == state.view.me && !d.is_out());
                     here && !state.disks.contains_key(id)
                 })
             };
@@ -171,7 +209,12 @@ impl Server {
     }
 
     pub(crate) fn disks(&self) -> Vec<(DiskId, Arc<Disk>)> {
-        self.state.lock().disks.iter().map(|(id, d)| (*id, Arc::clone(d))).collect()
+        self.state
+            .lock()
+            .disks
+            .iter()
+            .map(|(id, d)| (*id, Arc::clone(d)))
+            .collect()
     }
 
     /// The adopted view.
@@ -182,8 +225,16 @@ impl Server {
     /// All copies on open disks here.
     pub(crate) fn copies(&self) -> Vec<(MirrorId, DiskId, Copy)> {
         let state = self.state.lock();
-        let places = state.view.config.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(move |member| (*id, member.disk)));
-        places.filter(|(_, disk)| state.disks.contains_key(disk)).filter_map(|(m, d)| Some((m, d, state.copy(m, d)?))).collect()
+        let places = state
+            .view
+            .config
+            .mirrors
+            .iter()
+            .flat_map(|(id, m)| m.members.iter().map(move |member| (*id, member.disk)));
+        places
+            .filter(|(_, disk)| state.disks.contains_key(disk))
+            .filter_map(|(m, d)| Some((m, d, state.copy(m, d)?)))
+            .collect()
     }
 
     /// Adopts the cluster's newest view, if it is newer than the adopted one.
@@ -198,14 +249,27 @@ impl Server {
             let new_epoch = new.epoch() > old.epoch();
             state.view = Arc::clone(&new);
             self.progress.follow(&new);
-            let mut notes = if new_epoch || !old.member { state.note_syncing(&new, None) } else { Vec::new() };
-            // A node that is not a member also sees the end of the recovery, but its disks took no part in it.
-            if new.member && new.recovered >= Layer::Mirror && (new_epoch || old.recovered < Layer::Mirror) {
+            let mut notes = if new_epoch || !old.member {
+                state.note_syncing(&new, None)
+            } else {
+                Vec::new()
+            };
+            // A node that is not a member also sees the end of the recovery, but its disks took no
+            // part in it.
+            if new.member
+                && new.recovered >= Layer::Mirror
+                && (new_epoch || old.recovered < Layer::Mirror)
+            {
                 notes.extend(state.note_certain(&new));
             }
-            // The notes must precede any write of the new epoch, which could be accepted as soon as the lock is released.
+            // The notes must precede any write of the new epoch, which could be accepted as soon as
+            // the lock is released.
             write_notes(notes);
-            if new_epoch { state.disks.values().cloned().collect() } else { Vec::new() }
+            if new_epoch {
+                state.disks.values().cloned().collect()
+            } else {
+                Vec::new()
+            }
         };
         for disk in purge {
             disk.purge(new.epoch());
@@ -215,7 +279,14 @@ impl Server {
     // --- writes ---
 
     /// Queues a write. Calls `respond` once, possibly from within this call.
-    pub(crate) fn write(&self, epoch: Epoch, disk: DiskId, head: WriteHead, parts: Vec<Bytes>, respond: Respond) {
+    pub(crate) fn write(
+        &self,
+        epoch: Epoch,
+        disk: DiskId,
+        head: WriteHead,
+        parts: Vec<Bytes>,
+        respond: Respond,
+    ) {
         self.adopt();
         self.activity.fetch_add(1, Ordering::Relaxed);
         let refused = {
@@ -253,7 +324,9 @@ impl Server {
         parts: Vec<Bytes>,
     ) -> Result<(Arc<Disk>, Incoming), Reply> {
         if epoch != state.view.epoch() {
-            return Err(Reply::Stale { epoch: state.view.epoch() });
+            return Err(Reply::Stale {
+                epoch: state.view.epoch(),
+            });
         }
         if !state.disks.contains_key(&disk) {
             return Err(Reply::Faulted);
@@ -262,18 +335,38 @@ impl Server {
         if matches!(copy.state, MemberState::Stale { .. }) || !head.fits(copy.blocks) {
             return Err(Reply::Refused);
         }
-        self.completions.lock().note(head.writer, head.mirror, head.completed_upto);
+        self.completions
+            .lock()
+            .note(head.writer, head.mirror, head.completed_upto);
         let data = Contents::of(&head.slots, parts).ok_or(Reply::Refused)?;
-        self.clock.fetch_max(head.slots.iter().map(|slot| counter(slot.version)).max().unwrap_or(0), Ordering::AcqRel);
+        self.clock.fetch_max(
+            head.slots
+                .iter()
+                .map(|slot| counter(slot.version))
+                .max()
+                .unwrap_or(0),
+            Ordering::AcqRel,
+        );
         let is_syncing = copy.is_syncing();
         let Copy { disk, base, .. } = copy;
         if head.mode == WriteMode::Normal && !disk.with(|c| c.follows(epoch, &head)) {
             return Err(Reply::Refused);
         }
-        Ok((disk, Incoming { kind: RecordKind::Write, head, data, base, epoch, is_syncing }))
+        Ok((
+            disk,
+            Incoming {
+                kind: RecordKind::Write,
+                head,
+                data,
+                base,
+                epoch,
+                is_syncing,
+            },
+        ))
     }
 
-    /// Writes blocks from recovery or resync to a copy here. Refuses them if the epoch in which they were found is over.
+    /// Writes blocks from recovery or resync to a copy here. Refuses them if the epoch in which
+    /// they were found is over.
     pub(crate) async fn write_copy(&self, disk: &Disk, incoming: Incoming) -> Outcome {
         self.adopt();
         let (tx, rx) = oneshot::channel();
@@ -290,20 +383,38 @@ impl Server {
         rx.await.unwrap_or(Outcome::Faulted)
     }
 
-    /// Resets blocks of an area that a copy has vacated, as if they had never been written. If `blocks` is empty, forgets the
-    /// copy's uncertain groups instead. Returns `None` if the area is in use again, or if the disk accepts no more work.
-    pub(crate) async fn clear(&self, disk: DiskId, area: &Waste, blocks: &[u32]) -> Option<Outcome> {
+    /// Resets blocks of an area that a copy has vacated, as if they had never been written. If
+    /// `blocks` is empty, forgets the copy's uncertain groups instead. Returns `None` if the area
+    /// is in use again, or if the disk accepts no more work.
+    pub(crate) async fn clear(
+        &self,
+        disk: DiskId,
+        area: &Waste,
+        blocks: &[u32],
+    ) -> Option<Outcome> {
         let (tx, rx) = oneshot::channel();
         {
             // Under this lock, the write is queued before any write of the next copy there.
             let state = self.state.lock();
             let epoch = state.view.epoch();
-            state.view.config.disks.get(&disk).filter(|d| d.waste.contains(area))?;
+            state
+                .view
+                .config
+                .disks
+                .get(&disk)
+                .filter(|d| d.waste.contains(area))?;
             let mut incoming = Incoming::forget(area.mirror, None, epoch);
             if !blocks.is_empty() {
                 incoming.kind = RecordKind::Write;
                 incoming.head.mode = WriteMode::Clear;
-                incoming.head.slots = blocks.iter().map(|index| Slot { index: *index, len: 1, ..Slot::default() }).collect();
+                incoming.head.slots = blocks
+                    .iter()
+                    .map(|index| Slot {
+                        index: *index,
+                        len: 1,
+                        ..Slot::default()
+                    })
+                    .collect();
                 incoming.base = area.base;
             }
             let done = Box::new(move |outcome| _ = tx.send(outcome));
@@ -312,22 +423,45 @@ impl Server {
         rx.await.ok()
     }
 
-    /// Discards blocks of an area that a copy has vacated. Returns false if the area is in use again, or if the storage wants no
-    /// discards.
-    pub(crate) async fn discard(&self, disk: DiskId, area: &Waste, blocks: std::ops::Range<Addr>) -> bool {
+    /// Discards blocks of an area that a copy has vacated. Returns false if the area is in use
+    /// again, or if the storage wants no discards.
+    pub(crate) async fn discard(
+        &self,
+        disk: DiskId,
+        area: &Waste,
+        blocks: std::ops::Range<Addr>,
+    ) -> bool {
         let running = {
-            // Under this lock, the discard begins before any write of the next copy there is queued.
+            // Under this lock, the discard begins before any write of the next copy there is
+            // queued.
             let state = self.state.lock();
-            let is_waste = state.view.config.disks.get(&disk).is_some_and(|d| d.waste.contains(area));
-            state.disks.get(&disk).filter(|_| is_waste).map(|disk| disk.discard(blocks))
+            let is_waste = state
+                .view
+                .config
+                .disks
+                .get(&disk)
+                .is_some_and(|d| d.waste.contains(area));
+            state
+                .disks
+                .get(&disk)
+                .filter(|_| is_waste)
+                .map(|disk| disk.discard(blocks))
         };
         let Some(running) = running else { return false };
         running.await.unwrap_or(false)
     }
 
-    /// Handles a writer's message that its groups are complete up to `upto`. Ignores the message if its epoch is over.
-    /// Recovery finds this out by itself, and uncertain groups must stay uncertain until all members have asked for them.
-    pub(crate) fn completed(&self, epoch: Epoch, disk: DiskId, mirror: MirrorId, writer: Writer, upto: u64) {
+    /// Handles a writer's message that its groups are complete up to `upto`. Ignores the message if
+    /// its epoch is over. Recovery finds this out by itself, and uncertain groups must stay
+    /// uncertain until all members have asked for them.
+    pub(crate) fn completed(
+        &self,
+        epoch: Epoch,
+        disk: DiskId,
+        mirror: MirrorId,
+        writer: Writer,
+        upto: u64,
+    ) {
         self.completions.lock().note(writer, mirror, upto);
         let state = self.state.lock();
         if epoch >= state.view.epoch()
@@ -340,7 +474,12 @@ impl Server {
     // --- queries ---
 
     /// Answers any request except a write.
-    pub(crate) async fn serve(&self, epoch: Epoch, disk: DiskId, request: Request) -> (Reply, Vec<Bytes>) {
+    pub(crate) async fn serve(
+        &self,
+        epoch: Epoch,
+        disk: DiskId,
+        request: Request,
+    ) -> (Reply, Vec<Bytes>) {
         // A request of a newer epoch waits until that epoch is adopted here. This is the fence.
         let mut views = self.cluster.view();
         if let Request::Knows(_, Some(position)) = request {
@@ -356,29 +495,40 @@ impl Server {
             if adopted > epoch {
                 return (Reply::Stale { epoch: adopted }, Vec::new());
             }
-            if adopted == epoch && !matches!(request, Request::Knows(mirror, _) if mirror.0 >= view.config.next.mirror) {
+            if adopted == epoch
+                && !matches!(request, Request::Knows(mirror, _) if mirror.0 >= view.config.next.mirror)
+            {
                 break;
             }
             if views.changed().await.is_err() {
                 return (Reply::Stale { epoch: adopted }, Vec::new());
             }
         }
-        let (found, is_recovery) = (self.state.lock().disks.get(&disk).cloned(), matches!(request, Request::Uncertain { .. }));
+        let (found, is_recovery) = (
+            self.state.lock().disks.get(&disk).cloned(),
+            matches!(request, Request::Uncertain { .. }),
+        );
         let answer = async {
             let _exclusive = match &found {
                 Some(disk) => disk.questions.acquire().await.ok(),
                 None => None,
             };
-            self.answer(disk, request).await.unwrap_or_else(|reply| (reply, Vec::new()))
+            self.answer(disk, request)
+                .await
+                .unwrap_or_else(|reply| (reply, Vec::new()))
         };
-        let Some(found) = &found else { return answer.await };
+        let Some(found) = &found else {
+            return answer.await;
+        };
         let mut condition = found.condition();
         tokio::select! {
             biased;
-            // The client falls back to another copy, or learns from the next epoch that this disk is missing.
+            // The client falls back to another copy, or learns from the next epoch that this disk
+            // is missing.
             _ = condition.wait_for(|c| c.silent) => {
                 if is_recovery {
-                    // The other copies recover without the groups of a syncing one. It may keep them, if its disk returns in time.
+                    // The other copies recover without the groups of a syncing one. It may keep
+                    // them, if its disk returns in time.
                     self.progress.forget(disk);
                 }
                 (Reply::Faulted, Vec::new())
@@ -397,8 +547,13 @@ impl Server {
             state.copy(mirror, disk).ok_or(Reply::Refused)
         };
         let reply = match request {
-            Request::Read { mirror, blocks, uncertain } => {
-                self.activity.fetch_add(u64::from(!uncertain), Ordering::Relaxed);
+            Request::Read {
+                mirror,
+                blocks,
+                uncertain,
+            } => {
+                self.activity
+                    .fetch_add(u64::from(!uncertain), Ordering::Relaxed);
                 let copy = copy(mirror)?;
                 if blocks.len() > READ_BLOCKS_MAX || blocks.iter().any(|b| *b >= copy.blocks) {
                     return Err(Reply::Refused);
@@ -411,32 +566,69 @@ impl Server {
                     found.push(match got {
                         Got::Damaged(damage) => Found::Damaged(damage),
                         Got::Block(entry, data) => {
-                            let uncertain = uncertain && copy.disk.with(|c| c.is_uncertain(mirror, index, entry.version));
+                            let uncertain = uncertain
+                                && copy
+                                    .disk
+                                    .with(|c| c.is_uncertain(mirror, index, entry.version));
                             let has_data = data.is_some();
                             parts.extend(data);
-                            let (tag, version, checksum) = (entry.tag, entry.version, entry.checksum);
-                            Found::Block { tag, version, has_data, checksum, uncertain }
+                            let (tag, version, checksum) =
+                                (entry.tag, entry.version, entry.checksum);
+                            Found::Block {
+                                tag,
+                                version,
+                                has_data,
+                                checksum,
+                                uncertain,
+                            }
                         }
                     });
                 }
                 return Ok((Reply::Blocks(found), parts));
             }
-            Request::Tags { mirror, first, count } => {
+            Request::Tags {
+                mirror,
+                first,
+                count,
+            } => {
                 let copy = copy(mirror)?;
                 let entries = tags(&copy, first, count).await?.into_iter();
-                let found = entries.map(|e| FoundTag { tag: e.map(|e| e.tag), version: e.map_or(Version(0), |e| e.version) });
+                let found = entries.map(|e| FoundTag {
+                    tag: e.map(|e| e.tag),
+                    version: e.map_or(Version(0), |e| e.version),
+                });
                 Reply::Tags(found.collect())
             }
-            Request::Changed { mirror, first, count, since } => {
+            Request::Changed {
+                mirror,
+                first,
+                count,
+                since,
+            } => {
                 let copy = copy(mirror)?;
-                let entries = if copy.is_unchanged(first, count, since) { Vec::new() } else { tags(&copy, first, count).await? };
-                let changes = entries.into_iter().zip(first..).filter_map(|(e, index)| match e {
-                    Some(e) if e.version > Version(0) && e.version.epoch() >= since => {
-                        Some(Change { index, version: e.version, checksum: e.checksum })
-                    }
-                    Some(_) => None,
-                    None => Some(Change { index, version: Version(0), checksum: [0; 16] }),
-                });
+                let entries = if copy.is_unchanged(first, count, since) {
+                    Vec::new()
+                } else {
+                    tags(&copy, first, count).await?
+                };
+                let changes = entries
+                    .into_iter()
+                    .zip(first..)
+                    .filter_map(|(e, index)| match e {
+                        Some(e) if e.version > Version(0) && e.version.epoch() >= since => {
+                            Some(Change {
+                                index,
+                                version: e.version,
+                                checksum: e.checksum,
+                            })
+                        }
+                        Some(_) => None,
+                        None => Some(Change {
+                            index,
+                            version: Version(0),
+                            checksum: [0; 16],
+                        }),
+                    });
                 Reply::Changed(changes.collect())
             }
             Request::RegionFree { mirror, region } => {
@@ -444,39 +636,80 @@ impl Server {
                 if region >= copy.blocks.div_ceil(crate::api::REGION_BLOCKS) {
                     return Err(Reply::Refused);
                 }
-                let words = copy.disk.with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
-                Reply::Free { words, clock: self.clock.load(Ordering::Acquire) }
+                let words = copy
+                    .disk
+                    .with(|c| c.bitmap.region_free(copy.base, region, copy.blocks));
+                Reply::Free {
+                    words,
+                    clock: self.clock.load(Ordering::Acquire),
+                }
             }
             Request::Space { mirror } => {
                 let copy = copy(mirror)?;
-                let free = copy.disk.with(|c| c.bitmap.free_counts(copy.base, copy.blocks));
+                let free = copy
+                    .disk
+                    .with(|c| c.bitmap.free_counts(copy.base, copy.blocks));
                 Reply::Space(Space::of(copy.blocks, free))
             }
             Request::CountFree(copies) => {
                 let count = |(mirror, disk)| {
-                    let copy = self.state.lock().copy(mirror, disk).filter(|copy| !copy.disk.is_faulted())?;
-                    Some(copy.disk.with(|c| c.bitmap.free_counts(copy.base, copy.blocks)).into_iter().map(u64::from).sum::<u64>())
+                    let copy = self
+                        .state
+                        .lock()
+                        .copy(mirror, disk)
+                        .filter(|copy| !copy.disk.is_faulted())?;
+                    Some(
+                        copy.disk
+                            .with(|c| c.bitmap.free_counts(copy.base, copy.blocks))
+                            .into_iter()
+                            .map(u64::from)
+                            .sum::<u64>(),
+                    )
                 };
-                Reply::Counts(copies.into_iter().map(count).collect::<Option<_>>().ok_or(Reply::Refused)?)
+                Reply::Counts(
+                    copies
+                        .into_iter()
+                        .map(count)
+                        .collect::<Option<_>>()
+                        .ok_or(Reply::Refused)?,
+                )
             }
             Request::Uncertain { mirror, after } => {
                 let copy = copy(mirror)?;
-                // Writes that were accepted in older epochs must be durable or refused before they are reported.
+                // Writes that were accepted in older epochs must be durable or refused before they
+                // are reported.
                 if !copy.disk.barrier().await {
                     return Err(Reply::Faulted);
                 }
-                // A syncing copy may have groups that the others have long dropped. It forgets them once its node is a member.
+                // A syncing copy may have groups that the others have long dropped. It forgets them
+                // once its node is a member.
                 if copy.is_syncing() && !self.view().member {
-                    return Ok((Reply::Uncertain { groups: Vec::new(), more: false }, Vec::new()));
+                    return Ok((
+                        Reply::Uncertain {
+                            groups: Vec::new(),
+                            more: false,
+                        },
+                        Vec::new(),
+                    ));
                 }
-                let (groups, more) = copy.disk.uncertain(mirror, after, UNCERTAIN_BYTES).await.map_err(fault)?;
+                let (groups, more) = copy
+                    .disk
+                    .uncertain(mirror, after, UNCERTAIN_BYTES)
+                    .await
+                    .map_err(fault)?;
                 let mut parts = Vec::new();
                 let mut heads = Vec::with_capacity(groups.len());
                 for (head, data) in groups {
                     parts.extend(data.into_iter().flatten());
                     heads.push(head);
                 }
-                return Ok((Reply::Uncertain { groups: heads, more }, parts));
+                return Ok((
+                    Reply::Uncertain {
+                        groups: heads,
+                        more,
+                    },
+                    parts,
+                ));
             }
             Request::Same { mirror, blocks } => {
                 let copy = copy(mirror)?;
@@ -485,21 +718,36 @@ impl Server {
                 }
                 let mut same = Vec::with_capacity(blocks.len());
                 for (index, theirs) in blocks {
-                    same.push(copy.disk.contents(copy.addr(index)).await.map_err(fault)? == Some(theirs));
+                    same.push(
+                        copy.disk.contents(copy.addr(index)).await.map_err(fault)? == Some(theirs),
+                    );
                 }
                 Reply::Same(same)
             }
             Request::SkipEmpty { mirror, first } => {
                 let copy = copy(mirror)?;
-                let next = copy.disk.with(|c| c.bitmap.skip_empty(copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks)));
+                let next = copy.disk.with(|c| {
+                    c.bitmap
+                        .skip_empty(copy.addr(first.min(copy.blocks))..copy.addr(copy.blocks))
+                });
                 Reply::Index((next - copy.base) as u32)
             }
-            Request::Newer { mirror, first, counter } => super::newer::answer(&copy(mirror)?, first, counter).await,
-            Request::Owners { mirror, claims } => super::owners::answer(&copy(mirror)?, &claims).await,
+            Request::Newer {
+                mirror,
+                first,
+                counter,
+            } => super::newer::answer(&copy(mirror)?, first, counter).await,
+            Request::Owners { mirror, claims } => {
+                super::owners::answer(&copy(mirror)?, &claims).await
+            }
             Request::Activity => Reply::Activity(self.activity.load(Ordering::Relaxed)),
             Request::Knows(newest, position) => {
-                let (carrying, config) = (config_sync::on_own_disks(self).await, Arc::clone(&self.view().config));
-                // A disk may have missed the configuration. After a power loss, only its label can reveal that.
+                let (carrying, config) = (
+                    config_sync::on_own_disks(self).await,
+                    Arc::clone(&self.view().config),
+                );
+                // A disk may have missed the configuration. After a power loss, only its label can
+                // reveal that.
                 for (mirror, disk, copy) in self.copies().into_iter().rev() {
                     if mirror <= newest && config.serves(disk) {
                         copy.disk.note_mirror(mirror).await;
@@ -508,14 +756,22 @@ impl Server {
                 position.map_or(Reply::Written, |_| Reply::Index(carrying))
             }
             Request::HasSpace => match self.state.lock().disks.get(&disk) {
-                Some(disk) if !disk.is_faulted() && disk.condition().borrow().no_space.is_none() => Reply::Written,
+                Some(disk)
+                    if !disk.is_faulted() && disk.condition().borrow().no_space.is_none() =>
+                {
+                    Reply::Written
+                }
                 _ => Reply::Refused,
             },
             Request::Clock { clock } => {
                 self.clock.fetch_max(clock, Ordering::AcqRel);
                 Reply::Clock(self.clock.load(Ordering::Acquire))
             }
-            Request::Completed { mirror, writer, upto } => {
+            Request::Completed {
+                mirror,
+                writer,
+                upto,
+            } => {
                 self.completed(self.view().epoch(), disk, mirror, writer, upto);
                 Reply::Written
             }
@@ -526,12 +782,23 @@ impl Server {
 
     /// Reports a failed disk until the configuration lists it as failed.
     pub(crate) async fn report_fault(&self, disk: DiskId) {
-        self.report(disk, Command::DiskFault { disk }, |health| health == DiskHealth::Failed).await;
+        self.report(disk, Command::DiskFault { disk }, |health| {
+            health == DiskHealth::Failed
+        })
+        .await;
     }
 
     /// Proposes a change of a disk's health until the configuration satisfies `known`.
     async fn report(&self, disk: DiskId, command: Command, known: impl Fn(DiskHealth) -> bool) {
-        while self.cluster.view().borrow().config.disks.get(&disk).is_some_and(|d| !known(d.health)) {
+        while self
+            .cluster
+            .view()
+            .borrow()
+            .config
+            .disks
+            .get(&disk)
+            .is_some_and(|d| !known(d.health))
+        {
             if let Err(e) = self.cluster.propose(command.clone()).await {
                 tracing::warn!("cannot report the health of {disk}: {e}");
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -539,18 +806,24 @@ impl Server {
         }
     }
 
-    /// Reports why a disk is stalled. A disk that does not respond counts as missing until it does, and the cluster
-    /// continues without it.
+    /// Reports why a disk is stalled. A disk that does not respond counts as missing until it does,
+    /// and the cluster continues without it.
     pub(crate) async fn follow_condition(&self, id: DiskId, disk: Arc<Disk>) {
         let mut conditions = disk.condition();
         let (mut told, mut probation) = (Condition::default(), Probation::default());
         loop {
             let now = conditions.borrow_and_update().clone();
             if now.no_space.is_some() != told.no_space.is_some() {
-                let _ = self.events.send(MirrorEvent::DiskSpace { disk: id, lacks: now.no_space.clone() });
+                let _ = self.events.send(MirrorEvent::DiskSpace {
+                    disk: id,
+                    lacks: now.no_space.clone(),
+                });
             }
             if told.silent && !now.silent && !probation.delay().is_zero() {
-                tracing::warn!("{id} keeps dropping out, so it must respond for {:?} before it returns", probation.delay());
+                tracing::warn!(
+                    "{id} keeps dropping out, so it must respond for {:?} before it returns",
+                    probation.delay()
+                );
                 let mut views = self.cluster.view();
                 tokio::select! {
                     biased;
@@ -565,15 +838,25 @@ impl Server {
             }
             if now.silent != told.silent {
                 disk.is_held_out.store(now.silent, Ordering::Release);
-                let _ = self.events.send(MirrorEvent::DiskSilent { disk: id, silent: now.silent });
+                let _ = self.events.send(MirrorEvent::DiskSilent {
+                    disk: id,
+                    silent: now.silent,
+                });
                 if now.silent {
                     probation.dropped_out(self.cluster.now());
-                    self.report(id, Command::DiskMissing { disk: id }, |health| health != DiskHealth::Good).await;
-                    // This node must adopt that epoch. Otherwise it would not know that the copies missed something.
+                    self.report(id, Command::DiskMissing { disk: id }, |health| {
+                        health != DiskHealth::Good
+                    })
+                    .await;
+                    // This node must adopt that epoch. Otherwise it would not know that the copies
+                    // missed something.
                     self.adopt();
                 } else {
                     probation.returned(self.cluster.now());
-                    self.report(id, Command::DiskFound { disk: id }, |health| health != DiskHealth::Missing).await;
+                    self.report(id, Command::DiskFound { disk: id }, |health| {
+                        health != DiskHealth::Missing
+                    })
+                    .await;
                 }
             }
             told = now;
@@ -584,60 +867,97 @@ impl Server {
     }
 }
 
-async fn tags(copy: &Copy, first: u32, count: u32) -> Result<Vec<Option<crate::format::TagEntry>>, Reply> {
+async fn tags(
+    copy: &Copy,
+    first: u32,
+    count: u32,
+) -> Result<Vec<Option<crate::format::TagEntry>>, Reply> {
     if count > TAGS_MAX || first.checked_add(count).is_none_or(|end| end > copy.blocks) {
         return Err(Reply::Refused);
     }
-    copy.disk.tags(copy.addr(first), count).await.map_err(|Faulted| Reply::Faulted)
+    copy.disk
+        .tags(copy.addr(first), count)
+        .await
+        .map_err(|Faulted| Reply::Faulted)
 }
 
 type Notes = Vec<(Arc<Disk>, Incoming)>;
 
 impl State {
-    /// Records which copies start syncing. Their uncertain groups no longer matter, because everything that the copies
-    /// have of their last epochs will be compared with a good copy. The note must be durable, so that the groups do not
-    /// come back as uncertain once the copy is in sync.
+    /// Records which copies start syncing. Their uncertain groups no longer matter, because
+    /// everything that the copies have of their last epochs will be compared with a good copy. The
+    /// note must be durable, so that the groups do not come back as uncertain once the copy is in
+    /// sync.
     ///
-    /// Only a member knows that. After a restart, the node's first view may be older than the epoch that has put a copy in sync.
+    /// Only a member knows that. After a restart, the node's first view may be older than the epoch
+    /// that has put a copy in sync.
     fn note_syncing(&mut self, view: &View, only: Option<DiskId>) -> Notes {
         let mut notes = Vec::new();
-        let Some(incarnation) = view.config.nodes.get(&view.me).filter(|_| view.member).map(|n| n.incarnation) else {
+        let Some(incarnation) = view
+            .config
+            .nodes
+            .get(&view.me)
+            .filter(|_| view.member)
+            .map(|n| n.incarnation)
+        else {
             return notes;
         };
         self.syncing.retain(|(mirror, disk), _| {
-            view.config.mirrors.get(mirror).is_some_and(|info| info.members.iter().any(|member| member.disk == *disk))
+            view.config
+                .mirrors
+                .get(mirror)
+                .is_some_and(|info| info.members.iter().any(|member| member.disk == *disk))
         });
         for (mirror, info) in &view.config.mirrors {
-            for member in info.members.iter().filter(|m| only.is_none_or(|id| id == m.disk)) {
-                let Some(disk) = self.disks.get(&member.disk) else { continue };
+            for member in info
+                .members
+                .iter()
+                .filter(|m| only.is_none_or(|id| id == m.disk))
+            {
+                let Some(disk) = self.disks.get(&member.disk) else {
+                    continue;
+                };
                 let key = (*mirror, member.disk);
                 let MemberState::Syncing { since } = member.state else {
                     self.syncing.remove(&key);
                     continue;
                 };
-                let known = self.syncing.get(&key).is_some_and(|s| s.incarnation == incarnation && s.since == since);
+                let known = self
+                    .syncing
+                    .get(&key)
+                    .is_some_and(|s| s.incarnation == incarnation && s.since == since);
                 if !known {
                     self.syncing.insert(key, Syncing { incarnation, since });
-                    notes.push((Arc::clone(disk), Incoming::forget(*mirror, None, view.epoch())));
+                    notes.push((
+                        Arc::clone(disk),
+                        Incoming::forget(*mirror, None, view.epoch()),
+                    ));
                 }
             }
         }
         notes
     }
 
-    /// Called when all nodes have finished the epoch's recovery. Groups of writers that are dead in this epoch are then
-    /// certain, if all in-sync copies took part. A copy that is away may still be in sync when it comes back, and must
-    /// agree with the others then.
+    /// Called when all nodes have finished the epoch's recovery. Groups of writers that are dead in
+    /// this epoch are then certain, if all in-sync copies took part. A copy that is away may still
+    /// be in sync when it comes back, and must agree with the others then.
     fn note_certain(&self, view: &View) -> Notes {
         let mut notes = Vec::new();
         for (mirror, info) in &view.config.mirrors {
-            if info.members.iter().any(|m| m.state == MemberState::InSync && !view.config.serves(m.disk)) {
+            if info
+                .members
+                .iter()
+                .any(|m| m.state == MemberState::InSync && !view.config.serves(m.disk))
+            {
                 continue;
             }
             for disk in info.members.iter().filter_map(|m| self.disks.get(&m.disk)) {
                 for writer in disk.with(|c| c.uncertain_writers(*mirror)) {
                     if !is_alive(&view.config, writer) {
-                        notes.push((Arc::clone(disk), Incoming::forget(*mirror, Some(writer), view.epoch())));
+                        notes.push((
+                            Arc::clone(disk),
+                            Incoming::forget(*mirror, Some(writer), view.epoch()),
+                        ));
                     }
                 }
             }

@@ -29,7 +29,8 @@ impl Tasks {
     }
 }
 
-/// Runs futures concurrently, at most `limit` at a time. Returns the results in the order of the futures.
+/// Runs futures concurrently, at most `limit` at a time. Returns the results in the order of the
+/// futures.
 pub(crate) async fn parallel<'a, T>(limit: usize, futures: Vec<BoxFuture<'a, T>>) -> Vec<T> {
     let mut results: Vec<Option<T>> = futures.iter().map(|_| None).collect();
     let mut waiting = futures.into_iter().enumerate();
@@ -50,7 +51,11 @@ pub(crate) async fn parallel<'a, T>(limit: usize, futures: Vec<BoxFuture<'a, T>>
                 Poll::Pending => i += 1,
             }
         }
-        if running.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        if running.is_empty() {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     })
     .await;
     results.into_iter().flatten().collect()

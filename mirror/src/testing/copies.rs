@@ -1,5 +1,5 @@
-//! The cores of a writer and of its copies, one step at a time, for the model checker. Group n writes block n only. So the
-//! blocks of a copy show which groups it has.
+//! The cores of a writer and of its copies, one step at a time, for the model checker. Group n
+//! writes block n only. So the blocks of a copy show which groups it has.
 
 use crate::api::{BlockWrite, Tag, Version, WriteGroup};
 use crate::client::{ClientCore, Facts, Output, Target};
@@ -14,7 +14,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 const M: MirrorId = MirrorId(1);
-const ORIGIN: Origin = Origin { node: NodeId(1), incarnation: Incarnation(1) };
+const ORIGIN: Origin = Origin {
+    node: NodeId(1),
+    incarnation: Incarnation(1),
+};
 /// Number of blocks of the mirror. They share one tag block.
 const BLOCKS: u32 = 64;
 
@@ -49,16 +52,34 @@ pub struct Writer {
 impl Writer {
     /// Begins an epoch that has recovered. Like all steps, it returns what the writer sends.
     pub fn begin(&mut self, epoch: Epoch, copies: u32) -> Vec<Message> {
-        let targets = (1..=copies).map(|n| Target { disk: DiskId(n), node: NodeId(n) }).collect();
-        let facts = Facts { epoch, writer: Some(ORIGIN), ready: true, mirrors: VecMap::from([(M, targets)]) };
+        let targets = (1..=copies)
+            .map(|n| Target {
+                disk: DiskId(n),
+                node: NodeId(n),
+            })
+            .collect();
+        let facts = Facts {
+            epoch,
+            writer: Some(ORIGIN),
+            ready: true,
+            mirrors: VecMap::from([(M, targets)]),
+        };
         self.step(|core, out| core.view(facts, out))
     }
 
     /// Submits the next group.
     pub fn submit(&mut self) -> Vec<Message> {
         self.submitted += 1;
-        let write = BlockWrite { block: BlockNo::new(M, self.submitted), len: 1, tag: Tag::default(), data: None };
-        let group = WriteGroup { writes: vec![write], fresh_data: false };
+        let write = BlockWrite {
+            block: BlockNo::new(M, self.submitted),
+            len: 1,
+            tag: Tag::default(),
+            data: None,
+        };
+        let group = WriteGroup {
+            writes: vec![write],
+            fresh_data: false,
+        };
         self.step(|core, out| core.submit(M, group, Some(Vec::new()), 0, out))
     }
 
@@ -83,10 +104,23 @@ impl Writer {
             *clock += 1;
             *clock
         };
-        self.core.pump(M, true, &mut next, &mut |_, _| true, &mut out);
-        self.acknowledged += out.iter().filter(|o| matches!(o, Output::Done(_, Ok(_)))).count() as u32;
+        self.core
+            .pump(M, true, &mut next, &mut |_, _| true, &mut out);
+        self.acknowledged += out
+            .iter()
+            .filter(|o| matches!(o, Output::Done(_, Ok(_))))
+            .count() as u32;
         let message = |output| match output {
-            Output::Send { target, epoch, head, .. } => Some(Message { copy: target.disk.0, epoch, head }),
+            Output::Send {
+                target,
+                epoch,
+                head,
+                ..
+            } => Some(Message {
+                copy: target.disk.0,
+                epoch,
+                head,
+            }),
             // The copies learn the same from the next group.
             Output::Completed { .. } | Output::Done(..) => None,
         };
@@ -105,14 +139,28 @@ pub struct Copy {
 
 impl Default for Copy {
     fn default() -> Self {
-        Copy { core: empty(), queue: VecDeque::new(), log: Vec::new() }
+        Copy {
+            core: empty(),
+            queue: VecDeque::new(),
+            log: Vec::new(),
+        }
     }
 }
 
 impl fmt::Debug for Copy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let uncertain: Vec<_> = self.core.uncertain_after(M, None).map(|u| (u.epoch, u.head.wseq)).collect();
-        write!(f, "{:?} {uncertain:?} {:?} {:?}", self.versions(), self.core.accepted, self.queue)
+        let uncertain: Vec<_> = self
+            .core
+            .uncertain_after(M, None)
+            .map(|u| (u.epoch, u.head.wseq))
+            .collect();
+        write!(
+            f,
+            "{:?} {uncertain:?} {:?} {:?}",
+            self.versions(),
+            self.core.accepted,
+            self.queue
+        )
     }
 }
 
@@ -137,7 +185,14 @@ impl Copy {
         let message = self.queue.pop_front()?;
         let Message { epoch, head, .. } = message.clone();
         let data = crate::contents::Contents::default();
-        self.write(Incoming { kind: RecordKind::Write, head, data, base: 0, epoch, is_syncing: false });
+        self.write(Incoming {
+            kind: RecordKind::Write,
+            head,
+            data,
+            base: 0,
+            epoch,
+            is_syncing: false,
+        });
         Some(message)
     }
 
@@ -146,25 +201,41 @@ impl Copy {
         self.queue.clear();
         self.core = empty();
         for (record, sum) in &self.log {
-            self.core.replay(record, record.blocks(), *sum, &Bytes::new());
+            self.core
+                .replay(record, record.blocks(), *sum, &Bytes::new());
         }
     }
 
     /// The groups that are durable here.
     #[must_use]
     pub fn groups(&self) -> Vec<u32> {
-        self.versions().into_iter().map(|(index, _)| index as u32).collect()
+        self.versions()
+            .into_iter()
+            .map(|(index, _)| index as u32)
+            .collect()
     }
 
     fn versions(&self) -> Vec<(u64, Version)> {
-        let tags = self.core.tag_block(0).unwrap_or_default().chunks_exact(TAG_BYTES);
-        let entries = (0..).zip(tags).filter_map(|(index, tag)| Some((index, self.core.entry_from(tag, index)?.version)));
-        entries.filter(|(_, version)| *version != Version(0)).collect()
+        let tags = self
+            .core
+            .tag_block(0)
+            .unwrap_or_default()
+            .chunks_exact(TAG_BYTES);
+        let entries = (0..)
+            .zip(tags)
+            .filter_map(|(index, tag)| Some((index, self.core.entry_from(tag, index)?.version)));
+        entries
+            .filter(|(_, version)| *version != Version(0))
+            .collect()
     }
 
     fn write(&mut self, incoming: Incoming) {
         let plan = self.core.plan(vec![incoming]);
-        self.log.extend(plan.records.iter().map(|(record, sum, _)| (record.clone(), *sum)));
+        self.log.extend(
+            plan.records
+                .iter()
+                .map(|(record, sum, _)| (record.clone(), *sum)),
+        );
         self.core.commit(plan);
     }
 }
@@ -174,11 +245,20 @@ pub fn recover(copies: &mut [Copy], epoch: Epoch) {
     let mut groups = BTreeMap::new();
     for copy in copies.iter_mut() {
         copy.queue.clear();
-        groups.extend(copy.core.uncertain_after(M, None).map(|u| ((u.head.writer, u.head.wseq), u.head.clone())));
+        groups.extend(
+            copy.core
+                .uncertain_after(M, None)
+                .map(|u| ((u.head.writer, u.head.wseq), u.head.clone())),
+        );
     }
     for copy in copies {
         for head in groups.values() {
-            copy.write(renew(epoch, head.clone(), vec![None; head.slots.len()], BLOCKS));
+            copy.write(renew(
+                epoch,
+                head.clone(),
+                vec![None; head.slots.len()],
+                BLOCKS,
+            ));
         }
     }
 }

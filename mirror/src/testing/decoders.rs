@@ -3,7 +3,10 @@
 use super::SimDisk;
 use crate::api::REGION_BLOCKS;
 use crate::bitmap::Bitmap;
-use crate::format::{Addr, BITS_PER_BLOCK, DISK_BLOCKS_MIN, LABEL_SUM_AT, Label, TAG_BYTES, TagEntry, format_disk, put};
+use crate::format::{
+    Addr, BITS_PER_BLOCK, DISK_BLOCKS_MIN, LABEL_SUM_AT, Label, TAG_BYTES, TagEntry, format_disk,
+    put,
+};
 use crate::log::{self, LogSlot, Record, RecordKind};
 use crate::message::{Reply, Request, Slot, Wire};
 use crate::replica::DiskCore;
@@ -17,21 +20,44 @@ const ADDR: Addr = 12;
 const ZEROS: Bytes = Bytes::from_static(&[0; BLOCK_SIZE]);
 
 static LABEL: LazyLock<Label> = LazyLock::new(|| {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build();
     let format = async { format_disk(&SimDisk::new(DISK_BLOCKS_MIN, 1), [1; 16], UUID).await };
-    runtime.expect("tokio starts").block_on(format).expect("the disk has no faults")
+    runtime
+        .expect("tokio starts")
+        .block_on(format)
+        .expect("the disk has no faults")
 });
 
 /// Lists the decoders with their samples.
 pub fn all() -> Vec<Decoder> {
-    let requests = variants().map(|request| Wire::Request { id: 1, epoch: Epoch(1), disk: DiskId(1), request });
-    let replies = variants().map(|reply| Wire::Reply { id: 1, epoch: Epoch(1), reply });
+    let requests = variants().map(|request| Wire::Request {
+        id: 1,
+        epoch: Epoch(1),
+        disk: DiskId(1),
+        request,
+    });
+    let replies = variants().map(|reply| Wire::Reply {
+        id: 1,
+        epoch: Epoch(1),
+        reply,
+    });
     vec![
         Decoder::new("label", label, [LABEL.encode()]),
         Decoder::new("tag", tag, [ones::<Slot>().entry().encode(ADDR)]),
         Decoder::new("bitmap", bitmap, [[0x5a; 64]]),
-        Decoder::new("record", record, [RecordKind::Write, RecordKind::Forget, RecordKind::Carry].map(record_sample)),
-        Decoder::new("wire", wire, requests.chain(replies).map(|wire| encode(&wire))),
+        Decoder::new(
+            "record",
+            record,
+            [RecordKind::Write, RecordKind::Forget, RecordKind::Carry].map(record_sample),
+        ),
+        Decoder::new(
+            "wire",
+            wire,
+            requests.chain(replies).map(|wire| encode(&wire)),
+        ),
     ]
 }
 
@@ -57,7 +83,11 @@ fn tag(bytes: &[u8]) -> Option<()> {
     bytes.extend(TagEntry::check(&bytes, ADDR));
     let entry = TagEntry::decode(&bytes, ADDR)?;
     // Version 0 means "never written", whatever the other fields say.
-    let expected = if entry.version.0 == 0 { TagEntry::default() } else { entry };
+    let expected = if entry.version.0 == 0 {
+        TagEntry::default()
+    } else {
+        entry
+    };
     assert_eq!(TagEntry::decode(&entry.encode(ADDR), ADDR), Some(expected));
     Some(())
 }
@@ -67,15 +97,38 @@ fn bitmap(bytes: &[u8]) -> Option<()> {
     bitmap.load(0, &bytes[..bytes.len().min(cluster::BLOCK_SIZE)]);
     bitmap.set(ADDR, !bitmap.get(ADDR));
     let free: u32 = bitmap.free_counts(0, BITS_PER_BLOCK).iter().sum();
-    assert_eq!(bitmap.count(0..BITS_PER_BLOCK.into()), u64::from(BITS_PER_BLOCK - free));
+    assert_eq!(
+        bitmap.count(0..BITS_PER_BLOCK.into()),
+        u64::from(BITS_PER_BLOCK - free)
+    );
     Some(())
 }
 
 fn record_sample(kind: RecordKind) -> Vec<u8> {
-    let block = Slot { lost: false, ..ones() };
-    let run = Slot { index: 60, len: 9, has_data: false, ..block };
-    let slots = [block, run].map(|slot| LogSlot { slot, in_log: slot.has_data, applied: true }).into();
-    let mut record = Record { kind, sequence: 1, wseq: 1, slots, ..Record::default() };
+    let block = Slot {
+        lost: false,
+        ..ones()
+    };
+    let run = Slot {
+        index: 60,
+        len: 9,
+        has_data: false,
+        ..block
+    };
+    let slots = [block, run]
+        .map(|slot| LogSlot {
+            slot,
+            in_log: slot.has_data,
+            applied: true,
+        })
+        .into();
+    let mut record = Record {
+        kind,
+        sequence: 1,
+        wseq: 1,
+        slots,
+        ..Record::default()
+    };
     record.skipped.insert(3);
     // Mutations of the zeros behind the slots would find nothing.
     resized(&record.encode(&UUID, &[0; 16]).0, 512)
@@ -88,13 +141,21 @@ fn record(bytes: &[u8]) -> Option<()> {
     put(&mut head, log::SUM_AT, &sum);
     let (record, chain, _) = Record::decode(&head, &UUID)?;
     let (again, sum) = record.encode(&UUID, &chain);
-    assert_eq!(Record::decode(&again, &UUID), Some((record.clone(), chain, sum)));
+    assert_eq!(
+        Record::decode(&again, &UUID),
+        Some((record.clone(), chain, sum))
+    );
 
     let mut core = DiskCore::new(LABEL.clone(), 0);
     core.fits(&record).then_some(())?;
     let payload = Bytes::from(vec![0; record.payload_blocks() * BLOCK_SIZE]);
     let _ = record.payload_is_right(&payload);
-    for block in record.slots.iter().filter(|s| s.applied).flat_map(|s| s.slot.tag_blocks(record.base)) {
+    for block in record
+        .slots
+        .iter()
+        .filter(|s| s.applied)
+        .flat_map(|s| s.slot.tag_blocks(record.base))
+    {
         core.install_tags(block, Ok(ZEROS), core.generation());
     }
     core.replay(&record, record.blocks(), sum, &payload);
@@ -103,17 +164,31 @@ fn record(bytes: &[u8]) -> Option<()> {
 
 fn wire(bytes: &[u8]) -> Option<()> {
     // The decoder accepts a head only with the right number of parts.
-    let mut messages = (0..4).map(|parts| Message { head: Bytes::copy_from_slice(bytes), parts: vec![ZEROS; parts] });
-    let (wire, parts) = messages.find_map(|message| Some((Wire::decode(&message)?, message.parts)))?;
+    let mut messages = (0..4).map(|parts| Message {
+        head: Bytes::copy_from_slice(bytes),
+        parts: vec![ZEROS; parts],
+    });
+    let (wire, parts) =
+        messages.find_map(|message| Some((Wire::decode(&message)?, message.parts)))?;
     assert_eq!(Wire::decode(&wire.encode(parts)).as_ref(), Some(&wire));
     let heads = match wire {
-        Wire::Request { request: Request::Write(head), .. } => vec![head],
-        Wire::Reply { reply: Reply::Uncertain { groups, .. }, .. } => groups,
+        Wire::Request {
+            request: Request::Write(head),
+            ..
+        } => vec![head],
+        Wire::Reply {
+            reply: Reply::Uncertain { groups, .. },
+            ..
+        } => groups,
         _ => Vec::new(),
     };
     for head in heads.iter().filter(|head| head.fits(REGION_BLOCKS)) {
         for slot in &head.slots {
-            let _ = (slot.tag_blocks(ADDR), slot.nth_entry(head.mirror, slot.len - 1).encode(slot.addr(ADDR)));
+            let _ = (
+                slot.tag_blocks(ADDR),
+                slot.nth_entry(head.mirror, slot.len - 1)
+                    .encode(slot.addr(ADDR)),
+            );
         }
     }
     Some(())

@@ -24,27 +24,48 @@ impl World {
 
     async fn all_carry_it(&self) {
         for n in self.disks.keys() {
-            assert!(self.carried(*n).await == self.group.config(), "disk {n} lags behind");
+            assert!(
+                self.carried(*n).await == self.group.config(),
+                "disk {n} lags behind"
+            );
         }
     }
 
-    /// Takes a snapshot. The next change then falls into the pause between two writes of the configuration.
+    /// Takes a snapshot. The next change then falls into the pause between two writes of the
+    /// configuration.
     async fn take_snapshot(&self) {
         self.in_sync().await;
         self.group.change(|config| config.level = Level::OWN);
         sleep(Duration::from_secs(1)).await;
-        let (attempt, title) = (self.group.config().attempt(FS), Title { name: "s".into(), ..Title::default() });
-        self.change_snapshots(SnapshotCommand::Take { attempt, counter: 1, title, quota_file: None });
+        let (attempt, title) = (
+            self.group.config().attempt(FS),
+            Title {
+                name: "s".into(),
+                ..Title::default()
+            },
+        );
+        self.change_snapshots(SnapshotCommand::Take {
+            attempt,
+            counter: 1,
+            title,
+            quota_file: None,
+        });
         sleep(Duration::from_millis(100)).await;
         self.all_carry_it().await;
     }
 
     fn change_snapshots(&self, command: SnapshotCommand) {
-        assert_eq!(self.group.apply(&Command::Pool(PoolCommand::Snapshots(FS, command))), Applied::Ok);
+        assert_eq!(
+            self.group
+                .apply(&Command::Pool(PoolCommand::Snapshots(FS, command))),
+            Applied::Ok
+        );
     }
 
     fn delete_snapshots(&self) {
-        self.change_snapshots(SnapshotCommand::Delete([self.group.config().snapshots_of(FS).made].into()));
+        self.change_snapshots(SnapshotCommand::Delete(
+            [self.group.config().snapshots_of(FS).made].into(),
+        ));
     }
 }
 
@@ -55,7 +76,9 @@ async fn no_write_overtakes_a_deletion() {
         world.take_snapshot().await;
         world.delete_snapshots();
         sleep(Duration::from_millis(20)).await;
-        within(1, world.at(writer).submit(M, group(vec![write(writer, 1)]))).await.unwrap();
+        within(1, world.at(writer).submit(M, group(vec![write(writer, 1)])))
+            .await
+            .unwrap();
         world.all_carry_it().await;
     }
 }
@@ -67,7 +90,10 @@ async fn epochs_recover_after_the_disks_know() {
     world.crash(3, 1);
     world.group.down(NodeId(3));
     until(|| world.group.recovered() >= Layer::Mirror).await;
-    assert_eq!([world.carried(1).await.epoch, world.carried(2).await.epoch], [world.group.config().epoch; 2]);
+    assert_eq!(
+        [world.carried(1).await.epoch, world.carried(2).await.epoch],
+        [world.group.config().epoch; 2]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,14 +102,30 @@ async fn new_mirrors_wait_for_the_disks() {
     let former = world.group.config().mirrors[&MirrorId(3)].clone();
     world.group.change(|config| {
         config.mirrors.remove(&MirrorId(3));
-        config.filesystems.values_mut().for_each(|fs| fs.mirrors.truncate(2));
+        config
+            .filesystems
+            .values_mut()
+            .for_each(|fs| fs.mirrors.truncate(2));
     });
     world.take_snapshot().await;
-    let areas = former.members.iter().map(|copy| (copy.disk, copy.base)).collect();
-    let steps = vec![Step::AddMirror { fs: former.fs, blocks: former.blocks, areas }];
-    world.group.apply(&Command::Pool(PoolCommand::Steps(world.group.config().revision(), steps)));
+    let areas = former
+        .members
+        .iter()
+        .map(|copy| (copy.disk, copy.base))
+        .collect();
+    let steps = vec![Step::AddMirror {
+        fs: former.fs,
+        blocks: former.blocks,
+        areas,
+    }];
+    world.group.apply(&Command::Pool(PoolCommand::Steps(
+        world.group.config().revision(),
+        steps,
+    )));
     sleep(Duration::from_millis(20)).await;
-    within(1, world.at(1).region_free(MirrorId(4), 0)).await.unwrap();
+    within(1, world.at(1).region_free(MirrorId(4), 0))
+        .await
+        .unwrap();
     world.all_carry_it().await;
 }
 
@@ -96,7 +138,10 @@ async fn one_disk_suffices_beside_broken_ones() {
     world.delete_snapshots();
     sleep(Duration::from_millis(20)).await;
     let mut wait = world.nodes[&1].1.until_config_is_on_disks();
-    assert!(timeout(Duration::from_secs(10), &mut wait).await.is_err(), "no disk carries it");
+    assert!(
+        timeout(Duration::from_secs(10), &mut wait).await.is_err(),
+        "no disk carries it"
+    );
     world.disks[&2].thaw();
     within(1, wait).await;
     assert!(world.carried(2).await.snapshots_of(FS).all.is_empty());
@@ -119,11 +164,33 @@ async fn a_replay_keeps_the_later_copy() {
     world.in_sync().await;
     world.crash(3, 1);
     world.group.down(NodeId(3));
-    let later = Config { epoch: Epoch(99), ..world.group.config() };
+    let later = Config {
+        epoch: Epoch(99),
+        ..world.group.config()
+    };
     config_copy::write(&world.disks[&3], &later).await.unwrap();
-    let (device, tasks) = (PatientDevice::new(Arc::new(world.disks[&3].clone()), Duration::from_secs(30)), Tasks::default());
-    let disk = Disk::open(device, Expected { cluster: None, uuid: None }, 64, Box::new(drop), &tasks).await.unwrap();
-    let view = cluster::View { me: NodeId(3), config: Arc::new(world.group.config()), recovered: Layer::None, member: false };
+    let (device, tasks) = (
+        PatientDevice::new(Arc::new(world.disks[&3].clone()), Duration::from_secs(30)),
+        Tasks::default(),
+    );
+    let disk = Disk::open(
+        device,
+        Expected {
+            cluster: None,
+            uuid: None,
+        },
+        64,
+        Box::new(drop),
+        &tasks,
+    )
+    .await
+    .unwrap();
+    let view = cluster::View {
+        me: NodeId(3),
+        config: Arc::new(world.group.config()),
+        recovered: Layer::None,
+        member: false,
+    };
     let (_views, views) = cluster::watch::channel(Arc::new(view));
     crate::shell::config_sync::follow(disk, views, &tasks);
     sleep(Duration::from_secs(1)).await;
@@ -132,9 +199,17 @@ async fn a_replay_keeps_the_later_copy() {
 
 #[test]
 fn knows_keeps_its_released_form() {
-    let knows = |position| Wire::Request { id: 1, epoch: Epoch(2), disk: DiskId(0), request: Request::Knows(M, position) };
+    let knows = |position| Wire::Request {
+        id: 1,
+        epoch: Epoch(2),
+        disk: DiskId(0),
+        request: Request::Knows(M, position),
+    };
     let mut message = knows(Some(9)).encode(Vec::new());
-    assert_eq!((&message.head[..], Wire::decode(&message)), (&[0, 1, 2, 0, 13, 1, 1, 9][..], Some(knows(Some(9)))));
+    assert_eq!(
+        (&message.head[..], Wire::decode(&message)),
+        (&[0, 1, 2, 0, 13, 1, 1, 9][..], Some(knows(Some(9))))
+    );
     message.head.truncate(6);
     assert_eq!(Wire::decode(&message), Some(knows(None)));
 }

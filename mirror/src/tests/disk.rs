@@ -41,22 +41,55 @@ fn incoming(wseq: u64, completed_upto: u64, fresh: bool, writes: &[(u32, u64)]) 
     let mut slots = Vec::new();
     let mut data = Vec::new();
     for (index, v) in writes {
-        let w = if *v == 0 { free(*index) } else { write(*index, *v) };
+        let w = if *v == 0 {
+            free(*index)
+        } else {
+            write(*index, *v)
+        };
         let checksum = block_checksum(M, *index, version, &w.tag, w.data.as_deref());
-        slots.push(Slot { index: *index, len: 1, tag: w.tag, version, has_data: w.data.is_some(), lost: false, checksum });
+        slots.push(Slot {
+            index: *index,
+            len: 1,
+            tag: w.tag,
+            version,
+            has_data: w.data.is_some(),
+            lost: false,
+            checksum,
+        });
         data.push(w.data);
     }
-    let writer = Writer { node: NodeId(1), incarnation: Incarnation(1) };
+    let writer = Writer {
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+    };
     let (mode, clock) = (WriteMode::Normal, crate::replica::counter(version));
-    let head = WriteHead { mirror: M, mode, writer, wseq, completed_upto, clock, fresh_data: fresh, slots };
-    Incoming { kind: RecordKind::Write, head, data: data.into_iter().collect(), base: 100, epoch: Epoch(1), is_syncing: false }
+    let head = WriteHead {
+        mirror: M,
+        mode,
+        writer,
+        wseq,
+        completed_upto,
+        clock,
+        fresh_data: fresh,
+        slots,
+    };
+    Incoming {
+        kind: RecordKind::Write,
+        head,
+        data: data.into_iter().collect(),
+        base: 100,
+        epoch: Epoch(1),
+        is_syncing: false,
+    }
 }
 
 async fn contents(disk: &Disk, blocks: u32) -> BTreeMap<u32, u64> {
     let addrs: Vec<u64> = (0..blocks).map(|i| 100 + u64::from(i)).collect();
     let mut out = BTreeMap::new();
     for (i, got) in disk.read(&addrs).await.unwrap().into_iter().enumerate() {
-        let Got::Block(entry, data) = got else { panic!("block {i} is damaged") };
+        let Got::Block(entry, data) = got else {
+            panic!("block {i} is damaged")
+        };
         if entry.version != Version(0) {
             let sum = block_checksum(M, i as u32, entry.version, &entry.tag, data.as_deref());
             assert_eq!(sum, entry.checksum, "block {i}");
@@ -74,8 +107,8 @@ enum Haste {
     Hidden,
 }
 
-/// Writes until the power fails, several times over. Each time, the disk must hold a prefix of the writes that
-/// includes everything acknowledged.
+/// Writes until the power fails, several times over. Each time, the disk must hold a prefix of the
+/// writes that includes everything acknowledged.
 async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
     let device = new_disk(seed).await;
     let mut rng = Rng::new(seed);
@@ -89,12 +122,17 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
         assert_eq!(contents(&disk, blocks).await, base);
         let acked: Arc<Mutex<u64>> = Arc::new(Mutex::new(wseq));
         let mut sent: Vec<(u64, Vec<(u32, u64)>)> = Vec::new();
-        // Some writers never report completed groups. The disk must then carry their records forward.
+        // Some writers never report completed groups. The disk must then carry their records
+        // forward.
         let says = rng.percent(70);
         for _ in 0..rng.range(5..60) {
             for _ in 0..rng.range(1..6) {
                 wseq += 1;
-                let count = if rng.percent(10) { 120 } else { rng.range(1..9) };
+                let count = if rng.percent(10) {
+                    120
+                } else {
+                    rng.range(1..9)
+                };
                 let mut writes = BTreeMap::new();
                 for _ in 0..count {
                     next += 1;
@@ -102,7 +140,11 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
                     writes.insert(rng.below(u64::from(blocks)) as u32, v);
                 }
                 let writes: Vec<_> = writes.into_iter().collect();
-                let upto = if says { acked.lock().saturating_sub(rng.below(3)) } else { 0 };
+                let upto = if says {
+                    acked.lock().saturating_sub(rng.below(3))
+                } else {
+                    0
+                };
                 logged += writes.len() as u64;
                 let incoming = incoming(wseq, upto, rng.percent(40), &writes);
                 sent.push((wseq, writes));
@@ -145,13 +187,20 @@ async fn lives(seed: u64, blocks: u32, lives: u32, haste: Haste) -> u64 {
             state.extend(writes.iter().copied());
             fits |= *number >= acked && state == found;
         }
-        assert!(fits, "seed {seed}: not a prefix with all up to {acked} of {wseq}");
+        assert!(
+            fits,
+            "seed {seed}: not a prefix with all up to {acked} of {wseq}"
+        );
         // A reader without a daemon must find the same.
-        let mut reader = DiskReader::open(Arc::new(device.clone()), Some(CLUSTER)).await.unwrap();
+        let mut reader = DiskReader::open(Arc::new(device.clone()), Some(CLUSTER))
+            .await
+            .unwrap();
         let tags = reader.tags(100, 0, blocks).await.unwrap();
         for (index, v) in &found {
             let run = reader.read_run(M, 100, *index, 1).await.unwrap();
-            let [OfflineBlock::Good { data, tag, version }] = &run[..] else { panic!("block {index}: {run:?}") };
+            let [OfflineBlock::Good { data, tag, version }] = &run[..] else {
+                panic!("block {index}: {run:?}")
+            };
             assert_eq!(value(data), *v);
             assert_eq!(tags[*index as usize], Some((*tag, *version)));
         }
@@ -178,14 +227,23 @@ async fn power_failures_keep_acknowledged_records() {
 async fn single_flushes_keep_acknowledged_records() {
     for seed in 0..16 {
         // With few blocks, batches free and reuse their own fresh ones.
-        lives(seed, if seed % 2 == 0 { 60 } else { 1000 }, 5, Haste::Allowed).await;
+        lives(
+            seed,
+            if seed % 2 == 0 { 60 } else { 1000 },
+            5,
+            Haste::Allowed,
+        )
+        .await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_unchecked_single_flush_is_noticed() {
     for seed in 0..100 {
-        if tokio::spawn(lives(seed, 1000, 5, Haste::Hidden)).await.is_err() {
+        if tokio::spawn(lives(seed, 1000, 5, Haste::Hidden))
+            .await
+            .is_err()
+        {
             return;
         }
     }
@@ -203,8 +261,17 @@ async fn hasty_disk(seed: u64) -> (SimDisk, Arc<Disk>, Tasks) {
 async fn fresh_data_needs_one_flush() {
     let (device, disk, _tasks) = hasty_disk(1).await;
     device.reset_counts();
-    disk.write_wait(incoming(1, 0, true, &Vec::from_iter((0..50).map(|index| (index, 7))))).await;
-    assert_eq!((device.counts().flushes, device.counts().bytes_written), (1, 51 * BLOCK_SIZE as u64));
+    disk.write_wait(incoming(
+        1,
+        0,
+        true,
+        &Vec::from_iter((0..50).map(|index| (index, 7))),
+    ))
+    .await;
+    assert_eq!(
+        (device.counts().flushes, device.counts().bytes_written),
+        (1, 51 * BLOCK_SIZE as u64)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,11 +282,14 @@ async fn a_logged_block_releases_its_message() {
     let message = Bytes::from([block(8), block(8)].concat());
     group.data = crate::contents::Contents::of(&group.head.slots, vec![message.clone()]).unwrap();
     disk.write_wait(group).await;
-    let Got::Block(_, Some(kept)) = disk.read(&[100]).await.unwrap().remove(0) else { panic!("the block is lost") };
+    let Got::Block(_, Some(kept)) = disk.read(&[100]).await.unwrap().remove(0) else {
+        panic!("the block is lost")
+    };
     assert!(kept == block(8) && kept.as_ptr() != message.as_ptr());
 }
 
-/// The writer of a torn group is dead. Its successor brings the same contents, and the power fails before their record.
+/// The writer of a torn group is dead. Its successor brings the same contents, and the power fails
+/// before their record.
 #[tokio::test(start_paused = true)]
 async fn a_torn_record_never_revives() {
     let (device, disk, tasks) = hasty_disk(2).await;
@@ -234,15 +304,22 @@ async fn a_torn_record_never_revives() {
     }
 }
 
-/// One batch writes a block and frees it. The next one reuses the block, and the power fails before its record.
+/// One batch writes a block and frees it. The next one reuses the block, and the power fails before
+/// its record.
 #[tokio::test(start_paused = true)]
 async fn a_reused_block_tears_no_record() {
     let (device, disk, tasks) = hasty_disk(3).await;
-    for group in [incoming(1, 0, true, &[(1, 7), (2, 8)]), incoming(2, 0, false, &[(1, 0)])] {
+    for group in [
+        incoming(1, 0, true, &[(1, 7), (2, 8)]),
+        incoming(2, 0, false, &[(1, 0)]),
+    ] {
         assert!(disk.write(group, Box::new(|_| {})).is_ok());
     }
     assert!(disk.barrier().await);
-    device.poke(disk.with(|core| core.geometry.data_start) + 101, vec![0; BLOCK_SIZE].into());
+    device.poke(
+        disk.with(|core| core.geometry.data_start) + 101,
+        vec![0; BLOCK_SIZE].into(),
+    );
     drop((disk, tasks));
     assert_eq!(contents(&open(&device).await.0, 3).await[&2], 8);
 }
@@ -251,7 +328,9 @@ async fn a_reused_block_tears_no_record() {
 async fn only_streams_read_tags_ahead() {
     let (device, tasks) = (new_disk(5).await, Tasks::default());
     let patient = PatientDevice::new(Arc::new(device.clone()), Duration::from_secs(30));
-    let disk = Disk::open(patient, Expected::default(), 4096, Box::new(|_| {}), &tasks).await.unwrap();
+    let disk = Disk::open(patient, Expected::default(), 4096, Box::new(|_| {}), &tasks)
+        .await
+        .unwrap();
     for (first, is_ahead) in [(640, false), (704, true)] {
         device.reset_counts();
         disk.read(&Vec::from_iter(first..first + 64)).await.unwrap();
@@ -263,7 +342,11 @@ async fn only_streams_read_tags_ahead() {
 async fn written(device: &SimDisk, groups: u64) {
     let (disk, _tasks) = open(device).await;
     for wseq in 1..=groups {
-        assert_eq!(disk.write_wait(incoming(wseq, wseq - 1, false, &[(wseq as u32, wseq)])).await, Outcome::Written);
+        assert_eq!(
+            disk.write_wait(incoming(wseq, wseq - 1, false, &[(wseq as u32, wseq)]))
+                .await,
+            Outcome::Written
+        );
     }
     device.process_died();
 }
@@ -281,7 +364,10 @@ async fn a_damaged_log_loses_only_damaged_records() {
         let found = contents(&disk, 8).await;
         assert_eq!((found[&5], found[&6]), (5, 0));
         // New records overwrite the torn one, and its remains must not come back.
-        assert_eq!(disk.write_wait(incoming(7, 5, false, &[(7, 7)])).await, Outcome::Written);
+        assert_eq!(
+            disk.write_wait(incoming(7, 5, false, &[(7, 7)])).await,
+            Outcome::Written
+        );
         copy.process_died();
         let (disk, _tasks) = open(&copy).await;
         let found = contents(&disk, 8).await;
@@ -293,19 +379,38 @@ async fn a_damaged_log_loses_only_damaged_records() {
         copy.flip_bit(log + bad, 9);
         for life in 0..2 {
             let (disk, _tasks) = open(&copy).await;
-            assert_eq!(disk.with(|c| c.label().epoch), Epoch(1), "the label forces a comparison with other copies");
+            assert_eq!(
+                disk.with(|c| c.label().epoch),
+                Epoch(1),
+                "the label forces a comparison with other copies"
+            );
             for block in 1..=6u32 {
-                let got = disk.read(&[u64::from(100 + block)]).await.unwrap().remove(0);
-                let expected = if u64::from(block) == bad / 2 + 1 { (bad % 2 == 0).then_some(0) } else { Some(u64::from(block)) };
+                let got = disk
+                    .read(&[u64::from(100 + block)])
+                    .await
+                    .unwrap()
+                    .remove(0);
+                let expected = if u64::from(block) == bad / 2 + 1 {
+                    (bad % 2 == 0).then_some(0)
+                } else {
+                    Some(u64::from(block))
+                };
                 let value = match got {
                     Got::Block(_, data) => Some(data.map_or(0, |d| value(&d))),
                     Got::Damaged(_) => None,
                 };
-                assert_eq!(value, expected, "block {block} after damage to block {bad} of the log");
+                assert_eq!(
+                    value, expected,
+                    "block {block} after damage to block {bad} of the log"
+                );
             }
             disk.with(|c| c.check_invariants());
             // The disk keeps working after the damage, even after a checkpoint.
-            assert_eq!(disk.write_wait(incoming(7 + life, 5, false, &[(7, 7 + life)])).await, Outcome::Written);
+            assert_eq!(
+                disk.write_wait(incoming(7 + life, 5, false, &[(7, 7 + life)]))
+                    .await,
+                Outcome::Written
+            );
             disk.checkpoint_once().await.unwrap();
             disk.with(|c| c.check_invariants());
             copy.process_died();
@@ -315,13 +420,19 @@ async fn a_damaged_log_loses_only_damaged_records() {
 
 #[tokio::test(start_paused = true)]
 async fn replay_ignores_leftover_records() {
-    // One batch has two records. The first gets damaged, and the second stays intact. Then a new record of the same length
-    // takes the place of the first.
+    // One batch has two records. The first gets damaged, and the second stays intact. Then a new
+    // record of the same length takes the place of the first.
     let device = new_disk(6).await;
     {
         let (disk, _tasks) = open(&device).await;
         for wseq in 1..=2 {
-            assert!(disk.write(incoming(wseq, 0, false, &[(wseq as u32, wseq)]), Box::new(|_| {})).is_ok());
+            assert!(
+                disk.write(
+                    incoming(wseq, 0, false, &[(wseq as u32, wseq)]),
+                    Box::new(|_| {})
+                )
+                .is_ok()
+            );
         }
         assert!(disk.barrier().await);
         device.process_died();
@@ -329,7 +440,10 @@ async fn replay_ignores_leftover_records() {
     device.flip_bit(8, 100);
     let (disk, _tasks) = open(&device).await;
     assert_eq!(contents(&disk, 4).await[&2], 0);
-    assert_eq!(disk.write_wait(incoming(3, 0, false, &[(3, 3)])).await, Outcome::Written);
+    assert_eq!(
+        disk.write_wait(incoming(3, 0, false, &[(3, 3)])).await,
+        Outcome::Written
+    );
     device.process_died();
     let (disk, _tasks) = open(&device).await;
     let found = contents(&disk, 4).await;
@@ -340,10 +454,14 @@ async fn replay_ignores_leftover_records() {
 async fn old_contents_never_overwrite_new_ones() {
     let device = new_disk(9).await;
     let (disk, _tasks) = open(&device).await;
-    // The blocks are far apart, so that each is a write of its own. The last writes wait for the first.
+    // The blocks are far apart, so that each is a write of its own. The last writes wait for the
+    // first.
     let blocks: Vec<u32> = (0..120).map(|i| i * 2).collect();
     let writes: Vec<_> = blocks.iter().map(|b| (*b, 5)).collect();
-    assert_eq!(disk.write_wait(incoming(1, 0, false, &writes)).await, Outcome::Written);
+    assert_eq!(
+        disk.write_wait(incoming(1, 0, false, &writes)).await,
+        Outcome::Written
+    );
     let homeward = {
         let disk = Arc::clone(&disk);
         tokio::spawn(async move { disk.checkpoint_once().await })
@@ -351,9 +469,15 @@ async fn old_contents_never_overwrite_new_ones() {
     tokio::time::sleep(Duration::from_millis(1)).await;
     let last: Vec<u32> = blocks[60..].to_vec();
     let freed: Vec<_> = last.iter().map(|b| (*b, 0)).collect();
-    assert_eq!(disk.write_wait(incoming(2, 1, false, &freed)).await, Outcome::Written);
+    assert_eq!(
+        disk.write_wait(incoming(2, 1, false, &freed)).await,
+        Outcome::Written
+    );
     let again: Vec<_> = last.iter().map(|b| (*b, 6)).collect();
-    assert_eq!(disk.write_wait(incoming(3, 2, true, &again)).await, Outcome::Written);
+    assert_eq!(
+        disk.write_wait(incoming(3, 2, true, &again)).await,
+        Outcome::Written
+    );
     assert!(!homeward.is_finished(), "the test came too late");
     homeward.await.unwrap().unwrap();
     disk.checkpoint_once().await.unwrap();
@@ -365,10 +489,23 @@ async fn old_contents_never_overwrite_new_ones() {
 async fn an_abandoned_checkpoint_keeps_the_bitmap() {
     let device = new_disk(9).await;
     let (disk, tasks) = open(&device).await;
-    assert_eq!(disk.write_wait(incoming(1, 0, false, &[(1, 5)])).await, Outcome::Written);
-    assert_eq!(disk.write_wait(incoming(2, 1, false, &[(1, 6)])).await, Outcome::Written);
-    assert_eq!(disk.write_wait(incoming(3, 2, false, &[(2, 0)])).await, Outcome::Written);
-    assert!(tokio::time::timeout(Duration::ZERO, disk.checkpoint_detached()).await.is_err());
+    assert_eq!(
+        disk.write_wait(incoming(1, 0, false, &[(1, 5)])).await,
+        Outcome::Written
+    );
+    assert_eq!(
+        disk.write_wait(incoming(2, 1, false, &[(1, 6)])).await,
+        Outcome::Written
+    );
+    assert_eq!(
+        disk.write_wait(incoming(3, 2, false, &[(2, 0)])).await,
+        Outcome::Written
+    );
+    assert!(
+        tokio::time::timeout(Duration::ZERO, disk.checkpoint_detached())
+            .await
+            .is_err()
+    );
     assert!(disk.checkpoint_detached().await);
     drop(tasks);
     device.process_died();
@@ -378,14 +515,24 @@ async fn an_abandoned_checkpoint_keeps_the_bitmap() {
 
 #[tokio::test(start_paused = true)]
 async fn a_label_never_runs_ahead() {
-    // The power fails at every moment of a checkpoint, and only one area keeps its unflushed writes.
-    for (area, keep) in [("labels", 0..8), ("the log", 8..8 + 4096), ("the rest", 8 + 4096..DISK)] {
+    // The power fails at every moment of a checkpoint, and only one area keeps its unflushed
+    // writes.
+    for (area, keep) in [
+        ("labels", 0..8),
+        ("the log", 8..8 + 4096),
+        ("the rest", 8 + 4096..DISK),
+    ] {
         for ms in 0..25 {
             let device = new_disk(10).await;
             let (disk, tasks) = open(&device).await;
             for wseq in 1..=12 {
-                let writes: Vec<_> = (0..10).map(|i| ((wseq as u32 * 7 + i * 13) % 200, wseq * 100 + u64::from(i))).collect();
-                assert_eq!(disk.write_wait(incoming(wseq, wseq, false, &writes)).await, Outcome::Written);
+                let writes: Vec<_> = (0..10)
+                    .map(|i| ((wseq as u32 * 7 + i * 13) % 200, wseq * 100 + u64::from(i)))
+                    .collect();
+                assert_eq!(
+                    disk.write_wait(incoming(wseq, wseq, false, &writes)).await,
+                    Outcome::Written
+                );
             }
             let before = contents(&disk, 200).await;
             let homeward = {
@@ -397,7 +544,11 @@ async fn a_label_never_runs_ahead() {
             drop((disk, tasks));
             device.crash_keeping(|_, block| keep.contains(&block));
             let (disk, _tasks) = open(&device).await;
-            assert_eq!(contents(&disk, 200).await, before, "after {ms} ms, with {area} kept");
+            assert_eq!(
+                contents(&disk, 200).await,
+                before,
+                "after {ms} ms, with {area} kept"
+            );
         }
     }
 }
@@ -408,15 +559,24 @@ async fn labels_are_checked() {
         let device = device.clone();
         async move { open_core(&device, expected, 64).await.map(|_| ()) }
     };
-    let expected = |cluster, uuid| Expected { cluster: Some(cluster), uuid: Some(uuid) };
+    let expected = |cluster, uuid| Expected {
+        cluster: Some(cluster),
+        uuid: Some(uuid),
+    };
     let device = new_disk(7).await;
     assert!(check(&device, expected(CLUSTER, [1; 16])).await.is_ok());
     let other = check(&device, expected([8; 16], [1; 16])).await;
     assert!(matches!(other, Err(OpenError::OtherCluster { .. })));
-    assert!(matches!(check(&device, expected(CLUSTER, [2; 16])).await, Err(OpenError::OtherDisk { .. })));
-    assert!(matches!(check(&SimDisk::new(DISK, 1), Expected::default()).await, Err(OpenError::NotPulsar)));
-    // The two copies of the label are written alternately. If the newer one is damaged, the older one counts, and its log is
-    // still there.
+    assert!(matches!(
+        check(&device, expected(CLUSTER, [2; 16])).await,
+        Err(OpenError::OtherDisk { .. })
+    ));
+    assert!(matches!(
+        check(&SimDisk::new(DISK, 1), Expected::default()).await,
+        Err(OpenError::NotPulsar)
+    ));
+    // The two copies of the label are written alternately. If the newer one is damaged, the older
+    // one counts, and its log is still there.
     written(&device, 3).await;
     {
         let (disk, _tasks) = open(&device).await;
@@ -428,7 +588,10 @@ async fn labels_are_checked() {
     assert_eq!(contents(&disk, 4).await[&3], 3);
     drop((disk, tasks));
     device.flip_bit(1, 9999);
-    assert!(matches!(check(&device, Expected::default()).await, Err(OpenError::LabelDamaged)));
+    assert!(matches!(
+        check(&device, Expected::default()).await,
+        Err(OpenError::LabelDamaged)
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -436,7 +599,10 @@ async fn uncertain_groups_do_not_block_the_log() {
     let device = new_disk(8).await;
     let (disk, _tasks) = open(&device).await;
     // One group is never completed. The others are, and fill the log three times.
-    assert_eq!(disk.write_wait(incoming(1, 0, false, &[(1, 1)])).await, Outcome::Written);
+    assert_eq!(
+        disk.write_wait(incoming(1, 0, false, &[(1, 1)])).await,
+        Outcome::Written
+    );
     for wseq in 2..200u64 {
         let writes: Vec<_> = (10..80).map(|i| (i, wseq)).collect();
         let mut group = incoming(wseq, 0, false, &writes);
@@ -447,7 +613,11 @@ async fn uncertain_groups_do_not_block_the_log() {
     }
     device.process_died();
     let core = open_core(&device, Expected::default(), 64).await.unwrap();
-    assert_eq!(core.uncertain_writers(M).len(), 2, "the uncertain group is still known");
+    assert_eq!(
+        core.uncertain_writers(M).len(),
+        2,
+        "the uncertain group is still known"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -476,7 +646,8 @@ async fn a_closing_disk_answers_accepted_requests() {
     let submit = |wseq: u64| {
         let answered = Arc::clone(&answered);
         let done = Box::new(move |outcome| answered.lock().push((wseq, outcome)));
-        disk.write(incoming(wseq, 0, false, &[(wseq as u32, wseq)]), done).is_ok()
+        disk.write(incoming(wseq, 0, false, &[(wseq as u32, wseq)]), done)
+            .is_ok()
     };
     assert!(submit(1));
     let closing = {
@@ -486,7 +657,10 @@ async fn a_closing_disk_answers_accepted_requests() {
     tokio::time::sleep(Duration::from_millis(1)).await;
     assert!(!submit(2), "accepted by a disk that is being closed");
     device.thaw();
-    tokio::time::timeout(Duration::from_secs(60), closing).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(60), closing)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(*answered.lock(), [(1, Outcome::Written)]);
 }
 
@@ -511,7 +685,11 @@ async fn resync_replaces_versions_of_older_epochs() {
     };
     disk.write_wait(write(9, 90, 1)).await;
     disk.write_wait(write(5, 50, 1)).await;
-    assert_eq!(contents(&disk, 2).await[&1], 90, "a version of this epoch may be newer than the source's");
+    assert_eq!(
+        contents(&disk, 2).await[&1],
+        90,
+        "a version of this epoch may be newer than the source's"
+    );
     disk.write_wait(write(5, 50, 2)).await;
     assert_eq!(contents(&disk, 2).await[&1], 50);
 }
@@ -521,13 +699,20 @@ async fn repeated_groups_keep_their_own_contents() {
     let device = new_disk(1).await;
     let (disk, tasks) = open(&device).await;
     for (wseq, value) in [(1, 10), (2, 20), (1, 10)] {
-        assert_eq!(disk.write_wait(incoming(wseq, 0, false, &[(0, value)])).await, Outcome::Written);
+        assert_eq!(
+            disk.write_wait(incoming(wseq, 0, false, &[(0, value)]))
+                .await,
+            Outcome::Written
+        );
     }
     drop((disk, tasks));
     device.crash(1);
     let (disk, _tasks) = open(&device).await;
     let (groups, _) = disk.uncertain(M, None, usize::MAX).await.unwrap();
-    let values: Vec<u64> = groups.iter().flat_map(|(_, data)| data.iter().flatten().map(value)).collect();
+    let values: Vec<u64> = groups
+        .iter()
+        .flat_map(|(_, data)| data.iter().flatten().map(value))
+        .collect();
     assert_eq!(values, [10, 20]);
     assert_eq!(contents(&disk, 1).await[&0], 20);
 }
@@ -539,19 +724,40 @@ async fn blocks_beyond_16_tib_survive_a_crash() {
     // Formatting would read 272 GiB of empty tags.
     let geometry = Geometry::for_disk(device.blocks()).unwrap();
     let small = read_label(&new_disk(1).await).await.unwrap();
-    device.poke(1, Label { geometry, zones: Zones::empty(&geometry), ..small }.encode());
+    device.poke(
+        1,
+        Label {
+            geometry,
+            zones: Zones::empty(&geometry),
+            ..small
+        }
+        .encode(),
+    );
     let (disk, tasks) = open(&device).await;
     let base = 1 << 32 | 100;
-    disk.write_wait(Incoming { base, ..incoming(1, 0, false, &[(0, 7)]) }).await;
+    disk.write_wait(Incoming {
+        base,
+        ..incoming(1, 0, false, &[(0, 7)])
+    })
+    .await;
     disk.checkpoint_once().await.unwrap();
-    disk.write_wait(Incoming { base, ..incoming(2, 1, false, &[(1, 8)]) }).await;
+    disk.write_wait(Incoming {
+        base,
+        ..incoming(2, 1, false, &[(1, 8)])
+    })
+    .await;
     drop((disk, tasks));
     device.crash(1);
     let (disk, _tasks) = open(&device).await;
-    let found = disk.read(&[base, base + 1, 100, 101]).await.unwrap().into_iter().map(|got| match got {
-        Got::Block(_, data) => data.as_ref().map(value),
-        Got::Damaged(damage) => panic!("{damage:?}"),
-    });
+    let found = disk
+        .read(&[base, base + 1, 100, 101])
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|got| match got {
+            Got::Block(_, data) => data.as_ref().map(value),
+            Got::Damaged(damage) => panic!("{damage:?}"),
+        });
     assert_eq!(found.collect::<Vec<_>>(), [Some(7), Some(8), None, None]);
     assert_eq!(value(&device.peek(geometry.data_start + base)), 7);
 }
@@ -562,12 +768,21 @@ async fn a_repeated_run_spares_newer_blocks() {
     let (disk, tasks) = open(&device).await;
     let mut runs = incoming(2, 1, false, &[(0, 0), (100, 0)]);
     runs.head.slots.iter_mut().for_each(|slot| slot.len = 70);
-    disk.write_wait(incoming(1, 0, false, &[(69, 1), (70, 2), (169, 3)])).await;
+    disk.write_wait(incoming(1, 0, false, &[(69, 1), (70, 2), (169, 3)]))
+        .await;
     disk.write_wait(runs.clone()).await;
-    disk.write_wait(incoming(3, 1, false, &[(5, 4), (168, 5)])).await;
+    disk.write_wait(incoming(3, 1, false, &[(5, 4), (168, 5)]))
+        .await;
     disk.write_wait(runs).await;
     let before = contents(&disk, 200).await;
-    assert_eq!(before.clone().into_iter().filter(|(_, value)| *value != 0).collect::<Vec<_>>(), [(5, 4), (70, 2), (168, 5)]);
+    assert_eq!(
+        before
+            .clone()
+            .into_iter()
+            .filter(|(_, value)| *value != 0)
+            .collect::<Vec<_>>(),
+        [(5, 4), (70, 2), (168, 5)]
+    );
     drop((disk, tasks));
     device.crash(1);
     assert_eq!(contents(&open(&device).await.0, 200).await, before);

@@ -1,4 +1,5 @@
-//! Tests of whole nodes of this layer over a simulated network, cluster and disks: stories, and random runs with crashes.
+//! Tests of whole nodes of this layer over a simulated network, cluster and disks: stories, and
+//! random runs with crashes.
 
 use crate::api::{BlockDevice, BlockWrite, Kind, MirrorError, Mirrors, Tag, Version, WriteGroup};
 use crate::format::format_disk;
@@ -47,13 +48,23 @@ impl World {
         let net = SimNet::new(seed);
         let group = FixedGroup::new(&net, test_config(nodes, copies, blocks));
         group.set_auto(&[Layer::Sld, Layer::Fs]);
-        let mut world = World { net, group, disks: BTreeMap::new(), nodes: BTreeMap::new() };
+        let mut world = World {
+            net,
+            group,
+            disks: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+        };
         for n in 1..=nodes {
-            let disk = SimDisk::new(DISK + 3 * u64::from(blocks - BLOCKS), seed * 10 + u64::from(n));
+            let disk = SimDisk::new(
+                DISK + 3 * u64::from(blocks - BLOCKS),
+                seed * 10 + u64::from(n),
+            );
             format_disk(&disk, [7; 16], [n as u8; 16]).await.unwrap();
             world.disks.insert(n, disk);
         }
-        let clusters: Vec<_> = (1..=nodes).map(|n| (n, world.group.node(NodeId(n)))).collect();
+        let clusters: Vec<_> = (1..=nodes)
+            .map(|n| (n, world.group.node(NodeId(n))))
+            .collect();
         for (n, cluster) in clusters {
             world.start(n, cluster).await;
         }
@@ -62,8 +73,13 @@ impl World {
 
     async fn start(&mut self, n: u32, cluster: Arc<FixedCluster>) {
         let disk: Arc<dyn BlockDevice> = Arc::new(self.disks[&n].clone());
-        let options = MirrorOptions { tag_blocks_max: 64, ..MirrorOptions::default() };
-        let mirror = Mirror::start(cluster.clone(), vec![(DiskId(n), disk)], options).await.unwrap();
+        let options = MirrorOptions {
+            tag_blocks_max: 64,
+            ..MirrorOptions::default()
+        };
+        let mirror = Mirror::start(cluster.clone(), vec![(DiskId(n), disk)], options)
+            .await
+            .unwrap();
         self.nodes.insert(n, (cluster, mirror));
     }
 
@@ -92,8 +108,15 @@ impl World {
         for n in &all {
             self.disks[n].crash(rng.next_u64());
         }
-        let dead = self.group.config().nodes.iter().map(|(id, n)| (*id, n.incarnation)).collect();
-        self.group.apply(&cluster::Command::NodesDown { nodes: dead });
+        let dead = self
+            .group
+            .config()
+            .nodes
+            .iter()
+            .map(|(id, n)| (*id, n.incarnation))
+            .collect();
+        self.group
+            .apply(&cluster::Command::NodesDown { nodes: dead });
         for n in all {
             self.up(n).await;
         }
@@ -102,7 +125,11 @@ impl World {
     async fn in_sync(&self) {
         for _ in 0..10_000 {
             let config = self.group.config();
-            let all = config.mirrors.values().flat_map(|m| &m.members).all(|m| m.state == MemberState::InSync);
+            let all = config
+                .mirrors
+                .values()
+                .flat_map(|m| &m.members)
+                .all(|m| m.state == MemberState::InSync);
             if all && self.group.recovered() >= Layer::Mirror {
                 return;
             }
@@ -123,15 +150,32 @@ impl World {
                 let disk = &self.nodes[&member.disk.0].1.disk(member.disk);
                 disk.with(|c| c.check_invariants());
                 for index in 0..mirror.blocks {
-                    let got = disk.read(&[member.base + u64::from(index)]).await.unwrap().remove(0);
-                    let crate::shell::disk::Got::Block(entry, data) = got else { panic!("{id}:{index} is damaged") };
+                    let got = disk
+                        .read(&[member.base + u64::from(index)])
+                        .await
+                        .unwrap()
+                        .remove(0);
+                    let crate::shell::disk::Got::Block(entry, data) = got else {
+                        panic!("{id}:{index} is damaged")
+                    };
                     if entry.version != Version(0) {
-                        let sum = crate::format::block_checksum(*id, index, entry.version, &entry.tag, data.as_deref());
+                        let sum = crate::format::block_checksum(
+                            *id,
+                            index,
+                            entry.version,
+                            &entry.tag,
+                            data.as_deref(),
+                        );
                         assert_eq!(sum, entry.checksum, "{id}:{index}");
                     }
                     let copy = (entry.version, entry.tag, data);
                     match seen.get(&index) {
-                        Some(first) => assert!(*first == copy, "{id}:{index} copy {i}: {:?} {:?}", first.0, copy.0),
+                        Some(first) => assert!(
+                            *first == copy,
+                            "{id}:{index} copy {i}: {:?} {:?}",
+                            first.0,
+                            copy.0
+                        ),
                         None => {
                             seen.insert(index, copy);
                         }
@@ -140,7 +184,10 @@ impl World {
             }
         }
         for (_, node) in self.nodes.values() {
-            assert!(node.status().disks.iter().all(|d| d.conflicts == 0), "a write was skipped without a reason");
+            assert!(
+                node.status().disks.iter().all(|d| d.conflicts == 0),
+                "a write was skipped without a reason"
+            );
         }
     }
 }
@@ -160,16 +207,34 @@ fn write(index: u32, byte: u64) -> BlockWrite {
 }
 
 fn write_to(mirror: MirrorId, index: u32, byte: u64) -> BlockWrite {
-    let tag = Tag { kind: Kind::Data, owner: 1, offset: byte, birth: 1 };
-    BlockWrite { block: BlockNo::new(mirror, index), len: 1, tag, data: Some(block(byte)) }
+    let tag = Tag {
+        kind: Kind::Data,
+        owner: 1,
+        offset: byte,
+        birth: 1,
+    };
+    BlockWrite {
+        block: BlockNo::new(mirror, index),
+        len: 1,
+        tag,
+        data: Some(block(byte)),
+    }
 }
 
 fn free(index: u32) -> BlockWrite {
-    BlockWrite { block: BlockNo::new(M, index), len: 1, tag: Tag::default(), data: None }
+    BlockWrite {
+        block: BlockNo::new(M, index),
+        len: 1,
+        tag: Tag::default(),
+        data: None,
+    }
 }
 
 fn group(writes: Vec<BlockWrite>) -> WriteGroup {
-    WriteGroup { writes, fresh_data: false }
+    WriteGroup {
+        writes,
+        fresh_data: false,
+    }
 }
 
 async fn read(mirrors: &Arc<dyn Mirrors>, index: u32) -> u64 {
@@ -188,25 +253,49 @@ async fn until(condition: impl Fn() -> bool) {
 
 /// Panics if `work` takes longer in virtual time, so that no test waits forever.
 async fn within<T>(seconds: u64, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(seconds), work).await.expect("the call timed out")
+    tokio::time::timeout(Duration::from_secs(seconds), work)
+        .await
+        .expect("the call timed out")
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_node_reads_each_write() {
     let world = World::new(1, 3, 2).await;
     let (a, c) = (world.at(1), world.at(3));
-    let v1 = within(60, a.submit(M, group(vec![write(5, 50), write(6, 60)]))).await.unwrap();
-    let v2 = a.submit(M, WriteGroup { writes: vec![write(7, 70)], fresh_data: true }).await.unwrap();
+    let v1 = within(60, a.submit(M, group(vec![write(5, 50), write(6, 60)])))
+        .await
+        .unwrap();
+    let v2 = a
+        .submit(
+            M,
+            WriteGroup {
+                writes: vec![write(7, 70)],
+                fresh_data: true,
+            },
+        )
+        .await
+        .unwrap();
     assert!(v1 < v2);
     // Node 3 has no copy of the mirror.
-    assert_eq!((read(&c, 5).await, read(&c, 6).await, read(&c, 7).await, read(&c, 8).await), (50, 60, 70, 0));
+    assert_eq!(
+        (
+            read(&c, 5).await,
+            read(&c, 6).await,
+            read(&c, 7).await,
+            read(&c, 8).await
+        ),
+        (50, 60, 70, 0)
+    );
     let got = c.read(vec![BlockNo::new(M, 7)]).await.unwrap().remove(0);
     assert_eq!((got.tag, got.version), (write(7, 70).tag, v2));
     // A writer that has read a block makes greater versions than that block's.
     assert!(c.submit(M, group(vec![write(5, 51)])).await.unwrap() > v2);
     assert_eq!(read(&a, 5).await, 51);
     let space = a.space(M).await.unwrap();
-    assert_eq!((space.blocks, space.offers), (u64::from(BLOCKS), vec![(0, BLOCKS - 3)]));
+    assert_eq!(
+        (space.blocks, space.offers),
+        (u64::from(BLOCKS), vec![(0, BLOCKS - 3)])
+    );
     a.submit(M, group(vec![free(6)])).await.unwrap();
     assert_eq!(read(&c, 6).await, 0);
     let map = c.region_free(M, 0).await.unwrap();
@@ -215,6 +304,9 @@ async fn every_node_reads_each_write() {
     let tags = c.tags(BlockNo::new(M, 4), 4).await.unwrap();
     let kinds: Vec<_> = tags.iter().map(|(t, _)| t.kind).collect();
     assert_eq!(kinds, [Kind::Free, Kind::Data, Kind::Free, Kind::Data]);
-    assert!(matches!(a.read(vec![BlockNo::new(M, BLOCKS)]).await, Err(MirrorError::NoSuchBlock { .. })));
+    assert!(matches!(
+        a.read(vec![BlockNo::new(M, BLOCKS)]).await,
+        Err(MirrorError::NoSuchBlock { .. })
+    ));
     world.copies_agree().await;
 }

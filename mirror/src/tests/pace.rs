@@ -8,7 +8,14 @@ async fn scrubs_yield_to_other_nodes_programs() {
     const SIZE: u32 = 8 * BLOCKS;
     let world = World::with_size(1, 3, 2, SIZE).await;
     for first in (0..SIZE).step_by(128) {
-        world.at(1).submit(M, group((first..first + 128).map(|index| write(index, 1)).collect())).await.unwrap();
+        world
+            .at(1)
+            .submit(
+                M,
+                group((first..first + 128).map(|index| write(index, 1)).collect()),
+            )
+            .await
+            .unwrap();
     }
     let scrub = async || {
         let (began, mut events) = (tokio::time::Instant::now(), world.nodes[&1].1.events());
@@ -24,7 +31,10 @@ async fn scrubs_yield_to_other_nodes_programs() {
         busy = scrub() => busy,
         never = keep_reading(&mirrors) => never,
     };
-    assert!(2 * idle < busy && busy < 15 * idle, "{idle:?} alone, {busy:?} beside a program");
+    assert!(
+        2 * idle < busy && busy < 15 * idle,
+        "{idle:?} alone, {busy:?} beside a program"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -33,8 +43,16 @@ async fn empty_space_costs_no_reads() {
     for size in [8 * REGION_BLOCKS, 64 * REGION_BLOCKS] {
         let world = World::with_size(1, 2, 2, size).await;
         let (mirrors, region) = (world.at(1), size / 2);
-        mirrors.submit(M, group(vec![write(region + 7, 1)])).await.unwrap();
-        for (from, to) in [(1, region), (region + 5, region + 5), (region + REGION_BLOCKS, size), (size, size)] {
+        mirrors
+            .submit(M, group(vec![write(region + 7, 1)]))
+            .await
+            .unwrap();
+        for (from, to) in [
+            (1, region),
+            (region + 5, region + 5),
+            (region + REGION_BLOCKS, size),
+            (size, size),
+        ] {
             assert_eq!(mirrors.skip_empty(BlockNo::new(M, from)).await.index, to);
         }
         world.disks[&1].reset_counts();
@@ -58,7 +76,14 @@ async fn resyncs_yield_to_programs() {
         world.crash(2, 1);
         world.group.down(NodeId(2));
         for first in (0..SIZE).step_by(128) {
-            world.at(1).submit(M, group((first..first + 128).map(|index| write(index, 1)).collect())).await.unwrap();
+            world
+                .at(1)
+                .submit(
+                    M,
+                    group((first..first + 128).map(|index| write(index, 1)).collect()),
+                )
+                .await
+                .unwrap();
         }
         world.up(2).await;
         let (began, mirrors) = (tokio::time::Instant::now(), world.at(1));
@@ -68,7 +93,10 @@ async fn resyncs_yield_to_programs() {
             never = keep_reading(&mirrors), if is_busy => never,
         }
     }
-    assert!(3 * times[0] < 2 * times[1] && times[1] < 5 * times[0], "alone, and beside a program: {times:?}");
+    assert!(
+        3 * times[0] < 2 * times[1] && times[1] < 5 * times[0],
+        "alone, and beside a program: {times:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,15 +107,31 @@ async fn resync_progress_survives_new_epochs() {
     world.crash(2, 1);
     world.group.down(NodeId(2));
     for first in (0..SIZE).step_by(128) {
-        world.at(1).submit(M, group((first..first + 128).map(|index| write(index, 1)).collect())).await.unwrap();
+        world
+            .at(1)
+            .submit(
+                M,
+                group((first..first + 128).map(|index| write(index, 1)).collect()),
+            )
+            .await
+            .unwrap();
     }
     world.up(2).await;
-    let progress = || world.nodes[&2].1.status().disks[0].copies.iter().find(|copy| copy.mirror == M)?.resync;
+    let progress = || {
+        world.nodes[&2].1.status().disks[0]
+            .copies
+            .iter()
+            .find(|copy| copy.mirror == M)?
+            .resync
+    };
     until(|| progress().is_some()).await;
     let (mut last, mut epochs) = (crate::ResyncProgress::default(), 0);
     let watch = async {
         while let Some(now) = progress() {
-            assert!(now.scanned >= last.scanned && now.copied >= last.copied, "{last:?}, then {now:?}");
+            assert!(
+                now.scanned >= last.scanned && now.copied >= last.copied,
+                "{last:?}, then {now:?}"
+            );
             assert!(now.scanned >= now.copied, "{now:?}");
             if now.copied > last.copied && epochs < 3 {
                 world.group.change(|_| {});

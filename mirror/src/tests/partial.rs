@@ -1,4 +1,5 @@
-//! Tests of groups that reach only some copies before their writer dies. The tests deliver each message themselves.
+//! Tests of groups that reach only some copies before their writer dies. The tests deliver each
+//! message themselves.
 
 use super::*;
 use crate::client::{ClientCore, Output, Target};
@@ -17,11 +18,29 @@ fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
     let (mut core, mut out) = (ClientCore::default(), Vec::new());
     core.view(facts(&client.cluster.view().borrow()), &mut out);
     for (index, byte) in groups {
-        core.submit(M, group(vec![write(*index, *byte)]), Some(vec![digest(&block(*byte))]), 0, &mut out);
+        core.submit(
+            M,
+            group(vec![write(*index, *byte)]),
+            Some(vec![digest(&block(*byte))]),
+            0,
+            &mut out,
+        );
     }
-    core.pump(M, true, &mut || client.server.clock.fetch_add(1, Ordering::AcqRel) + 1, &mut |_, _| true, &mut out);
+    core.pump(
+        M,
+        true,
+        &mut || client.server.clock.fetch_add(1, Ordering::AcqRel) + 1,
+        &mut |_, _| true,
+        &mut out,
+    );
     let send = |output| match output {
-        Output::Send { target, epoch, head, data, .. } => (target, epoch, head, data),
+        Output::Send {
+            target,
+            epoch,
+            head,
+            data,
+            ..
+        } => (target, epoch, head, data),
         other => panic!("{other:?}"),
     };
     out.into_iter().map(send).collect()
@@ -29,20 +48,31 @@ fn sends(world: &World, node: u32, groups: &[(u32, u64)]) -> Vec<Send> {
 
 async fn deliver(world: &World, from: u32, (target, epoch, head, data): &Send) -> Reply {
     let (tx, rx) = oneshot::channel();
-    let on_reply = Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| drop(tx.send(reply.unwrap().0)));
+    let on_reply =
+        Box::new(move |reply: Option<(Reply, Vec<Bytes>)>| drop(tx.send(reply.unwrap().0)));
     let request = Request::Write(head.clone());
-    world.nodes[&from].1.client().rpc.ask(target.node, *epoch, target.disk, request, data.clone(), on_reply);
+    world.nodes[&from].1.client().rpc.ask(
+        target.node,
+        *epoch,
+        target.disk,
+        request,
+        data.clone(),
+        on_reply,
+    );
     within(10, rx).await.unwrap()
 }
 
-/// A session can end between two sends. Then the first message is lost, and the second one travels in the next session.
+/// A session can end between two sends. Then the first message is lost, and the second one travels
+/// in the next session.
 #[tokio::test(start_paused = true)]
 async fn no_copy_skips_a_lost_group() {
     for repeated in [false, true] {
         let mut world = World::new(41, 3, 2).await;
         world.in_sync().await;
         let sends = sends(&world, 3, &[(1, 7), (2, 8)]);
-        let [first, lost, second, early] = &sends[..] else { panic!("{sends:?}") };
+        let [first, lost, second, early] = &sends[..] else {
+            panic!("{sends:?}")
+        };
         assert_eq!((lost.0.disk, early.0.disk), (DiskId(2), DiskId(2)));
         assert_eq!(deliver(&world, 3, first).await, Reply::Written);
         assert_eq!(deliver(&world, 3, second).await, Reply::Written);
@@ -59,18 +89,24 @@ async fn no_copy_skips_a_lost_group() {
         }
         let b = world.at(2);
         let found = within(60, async { (read(&b, 1).await, read(&b, 2).await) }).await;
-        assert_eq!(found, if repeated { (7, 8) } else { (0, 0) }, "a prefix of the groups is there");
+        assert_eq!(
+            found,
+            if repeated { (7, 8) } else { (0, 0) },
+            "a prefix of the groups is there"
+        );
         assert_eq!(refused, Reply::Refused);
     }
 }
 
-/// Node 3 syncs its copy while a group of node 1 has reached only node 1's copy. Node 1 dies as soon as node 3 has the group's
-/// block, or as soon as its copy counts as in sync.
+/// Node 3 syncs its copy while a group of node 1 has reached only node 1's copy. Node 1 dies as
+/// soon as node 3 has the group's block, or as soon as its copy counts as in sync.
 #[tokio::test(start_paused = true)]
 async fn resync_copies_nothing_uncertain() {
     for finished in [true, false] {
         let mut world = World::new(42, 3, 3).await;
-        within(60, world.at(2).submit(M, group(vec![write(1, 6)]))).await.unwrap();
+        within(60, world.at(2).submit(M, group(vec![write(1, 6)])))
+            .await
+            .unwrap();
         world.crash(3, 1);
         world.group.down(NodeId(3));
         let cluster = world.group.up(NodeId(3));
@@ -82,12 +118,21 @@ async fn resync_copies_nothing_uncertain() {
         assert_eq!((sends.len(), sends[0].0.disk), (3, DiskId(1)));
         assert_eq!(deliver(&world, 1, &sends[0]).await, Reply::Written);
         // Node 1 dies before the next epoch can recover.
-        world.net.set_options(|options| options.delay_us = 2_000..3_000);
+        world
+            .net
+            .set_options(|options| options.delay_us = 2_000..3_000);
         cluster.set_lease(None);
-        let (disk, base) = (world.nodes[&3].1.disk(DiskId(3)), world.group.config().mirrors[&M].members[2].base);
+        let (disk, base) = (
+            world.nodes[&3].1.disk(DiskId(3)),
+            world.group.config().mirrors[&M].members[2].base,
+        );
         let in_sync = || world.group.config().mirrors[&M].members[2].state == MemberState::InSync;
         let copied = async {
-            while if finished { !in_sync() } else { value(&copy(&disk, base + 1).await) != 7 } {
+            while if finished {
+                !in_sync()
+            } else {
+                value(&copy(&disk, base + 1).await) != 7
+            } {
                 tokio::time::sleep(Duration::from_micros(100)).await;
             }
         };

@@ -1,7 +1,7 @@
 //! Random runs: nodes write and crash, everything loses power, and sessions break.
 //!
-//! Afterwards every acknowledged group must be there. The surviving groups of each writer must be a prefix of what it
-//! submitted, and all copies must agree.
+//! Afterwards every acknowledged group must be there. The surviving groups of each writer must be a
+//! prefix of what it submitted, and all copies must agree.
 
 use super::*;
 use parking_lot::Mutex;
@@ -16,7 +16,8 @@ struct Sent {
     writes: Vec<(u32, u64)>,
 }
 
-/// The writes of one node to blocks of one mirror. Only this node writes these blocks, so its groups are totally ordered.
+/// The writes of one node to blocks of one mirror. Only this node writes these blocks, so its
+/// groups are totally ordered.
 #[derive(Default)]
 struct Domain {
     /// Contents that were found by the last check.
@@ -43,7 +44,13 @@ impl Run {
         world.group.set_adopt_ms(seed % 3 * 20);
         let mut domains = Domains::new();
         (1..=3).for_each(|n| (1..=3).for_each(|m| drop(domains.insert((n, m), Arc::default()))));
-        Run { world, rng: Rng::new(seed), domains, next: 1, crashes: 0 }
+        Run {
+            world,
+            rng: Rng::new(seed),
+            domains,
+            next: 1,
+            crashes: 0,
+        }
     }
 
     fn index(node: u32, i: u32) -> u32 {
@@ -60,13 +67,24 @@ impl Run {
         }
         let mirrors = self.world.at(node);
         for _ in 0..self.rng.range(1..8) {
-            let count = if self.rng.percent(15) { OWN as usize } else { self.rng.range(1..5) as usize };
+            let count = if self.rng.percent(15) {
+                OWN as usize
+            } else {
+                self.rng.range(1..5) as usize
+            };
             let mut writes = BTreeMap::new();
             for i in 0..count {
-                let i = if count == OWN as usize { i as u64 } else { self.rng.below(u64::from(OWN)) };
+                let i = if count == OWN as usize {
+                    i as u64
+                } else {
+                    self.rng.below(u64::from(OWN))
+                };
                 self.next += 1;
                 let freed = self.rng.percent(15);
-                writes.insert(Self::index(node, i as u32), if freed { 0 } else { self.next });
+                writes.insert(
+                    Self::index(node, i as u32),
+                    if freed { 0 } else { self.next },
+                );
             }
             let mut group = WriteGroup {
                 fresh_data: self.rng.percent(40),
@@ -87,15 +105,28 @@ impl Run {
             };
             for stretch in (0..OWN / RUN).filter(|_| self.rng.percent(10)) {
                 let run = Self::index(node, stretch * RUN)..Self::index(node, stretch * RUN) + RUN;
-                group.writes.retain(|write| !run.contains(&write.block.index));
+                group
+                    .writes
+                    .retain(|write| !run.contains(&write.block.index));
                 let first = write_to(MirrorId(m), run.start, 1);
-                let tag = if stretch % 2 == 0 { Tag::default() } else { first.tag };
-                group.writes.push(BlockWrite { len: RUN, tag, data: None, ..first });
+                let tag = if stretch % 2 == 0 {
+                    Tag::default()
+                } else {
+                    first.tag
+                };
+                group.writes.push(BlockWrite {
+                    len: RUN,
+                    tag,
+                    data: None,
+                    ..first
+                });
                 writes.extend(run.map(|index| (index, 0)));
             }
             let number = {
                 let mut d = domain.lock();
-                d.sent.push(Sent { writes: writes.into_iter().collect() });
+                d.sent.push(Sent {
+                    writes: writes.into_iter().collect(),
+                });
                 d.sent.len()
             };
             let done = mirrors.submit(MirrorId(m), group);
@@ -110,7 +141,8 @@ impl Run {
         }
     }
 
-    /// All nodes write, and some write home. Returns a few milliseconds later, when the caller injects an event.
+    /// All nodes write, and some write home. Returns a few milliseconds later, when the caller
+    /// injects an event.
     async fn hurry(&mut self) {
         for n in 1..=3 {
             (0..self.rng.below(3)).for_each(|_| self.burst(n));
@@ -143,7 +175,8 @@ impl Run {
         self.world.group.down(NodeId(n));
     }
 
-    /// Starts all nodes, waits until everything is in sync and all pending groups are acknowledged, and compares.
+    /// Starts all nodes, waits until everything is in sync and all pending groups are acknowledged,
+    /// and compares.
     async fn check(&mut self) {
         for n in 1..=3 {
             if !self.world.nodes.contains_key(&n) {
@@ -162,13 +195,27 @@ impl Run {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         for ((node, m), domain) in &self.domains {
-            let blocks: Vec<_> = (0..OWN).map(|i| BlockNo::new(MirrorId(*m), Self::index(*node, i))).collect();
+            let blocks: Vec<_> = (0..OWN)
+                .map(|i| BlockNo::new(MirrorId(*m), Self::index(*node, i)))
+                .collect();
             let reader = self.rng.range(1..4) as u32;
-            let read = within(100, self.world.at(reader).read(blocks.clone())).await.unwrap();
-            let found: BTreeMap<u32, u64> = blocks.iter().zip(&read).map(|(b, r)| (b.index, value(&r.data))).collect();
+            let read = within(100, self.world.at(reader).read(blocks.clone()))
+                .await
+                .unwrap();
+            let found: BTreeMap<u32, u64> = blocks
+                .iter()
+                .zip(&read)
+                .map(|(b, r)| (b.index, value(&r.data)))
+                .collect();
             let mut d = domain.lock();
             let show = || self.world.nodes[node].1.client().show();
-            assert!(d.over || d.acked == d.sent.len(), "n{node} m{m}: {} of {} acknowledged {}", d.acked, d.sent.len(), show());
+            assert!(
+                d.over || d.acked == d.sent.len(),
+                "n{node} m{m}: {} of {} acknowledged {}",
+                d.acked,
+                d.sent.len(),
+                show()
+            );
             let mut state: BTreeMap<u32, u64> = blocks.iter().map(|b| (b.index, 0)).collect();
             state.extend(d.base.clone());
             let mut fits = d.acked == 0 && state == found;
@@ -176,8 +223,16 @@ impl Run {
                 state.extend(sent.writes.iter().copied());
                 fits |= k + 1 >= d.acked && state == found;
             }
-            assert!(fits, "n{node} m{m}: the contents are not a prefix with the {} acknowledged of {}", d.acked, d.sent.len());
-            *d = Domain { base: found, ..Domain::default() };
+            assert!(
+                fits,
+                "n{node} m{m}: the contents are not a prefix with the {} acknowledged of {}",
+                d.acked,
+                d.sent.len()
+            );
+            *d = Domain {
+                base: found,
+                ..Domain::default()
+            };
         }
         self.world.copies_agree().await;
     }
@@ -267,10 +322,21 @@ async fn trace_one_seed() {
             let config = group.config();
             let now = (config.epoch, group.recovered());
             if last != Some(now) {
-                let up: Vec<_> = config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
-                let states: Vec<_> =
-                    config.mirrors.values().map(|m| m.members.iter().map(|m| m.state).collect::<Vec<_>>()).collect();
-                println!("{:?} {now:?} up {up:?} {states:?}", tokio::time::Instant::now());
+                let up: Vec<_> = config
+                    .nodes
+                    .iter()
+                    .filter(|(_, n)| n.up)
+                    .map(|(id, n)| (*id, n.incarnation))
+                    .collect();
+                let states: Vec<_> = config
+                    .mirrors
+                    .values()
+                    .map(|m| m.members.iter().map(|m| m.state).collect::<Vec<_>>())
+                    .collect();
+                println!(
+                    "{:?} {now:?} up {up:?} {states:?}",
+                    tokio::time::Instant::now()
+                );
                 last = Some(now);
             }
             tokio::time::sleep(Duration::from_millis(1)).await;

@@ -1,5 +1,6 @@
-//! Carries out an administrator's change. It tries the command on a copy of the configuration first. That shows what the command
-//! will move and what is at risk, and a refused command changes nothing.
+//! Carries out an administrator's change. It tries the command on a copy of the configuration
+//! first. That shows what the command will move and what is at risk, and a refused command changes
+//! nothing.
 
 use super::consequences::{Copy, consequences, reverted, size};
 use crate::failure::{Failure, Outcome, bail};
@@ -32,30 +33,55 @@ pub struct How {
 
 /// Finds a node by its name, its id or its number.
 pub fn find_node<'a>(config: &'a Config, name: &str) -> Outcome<(NodeId, &'a NodeInfo)> {
-    let found = config.nodes.iter().find(|(id, node)| node.name == name || id.to_string() == name);
+    let found = config
+        .nodes
+        .iter()
+        .find(|(id, node)| node.name == name || id.to_string() == name);
     let found = found.or_else(|| config.nodes.get_key_value(&NodeId(name.parse().ok()?)));
     found.map(|(id, node)| (*id, node)).ok_or_else(|| {
-        let names: Vec<&str> = config.nodes.values().map(|node| node.name.as_str()).collect();
-        Failure::new(format!("there is no node {name}; the nodes are: {}", names.join(", ")))
+        let names: Vec<&str> = config
+            .nodes
+            .values()
+            .map(|node| node.name.as_str())
+            .collect();
+        Failure::new(format!(
+            "there is no node {name}; the nodes are: {}",
+            names.join(", ")
+        ))
     })
 }
 
 /// The copies of some mirrors that are in sync.
 fn current(config: &Config, mirrors: &VecSet<MirrorId>) -> BTreeSet<Copy> {
-    let copies =
-        mirrors.iter().flat_map(|id| config.mirrors.get(id).into_iter().flat_map(|m| &m.members).map(|copy| (*id, copy)));
-    copies.filter(|(_, copy)| copy.state == MemberState::InSync).map(|(id, copy)| (id, copy.disk)).collect()
+    let copies = mirrors.iter().flat_map(|id| {
+        config
+            .mirrors
+            .get(id)
+            .into_iter()
+            .flat_map(|m| &m.members)
+            .map(|copy| (*id, copy))
+    });
+    copies
+        .filter(|(_, copy)| copy.state == MemberState::InSync)
+        .map(|(id, copy)| (id, copy.disk))
+        .collect()
 }
 
 impl Node {
-    /// Tries a command on a copy of the configuration, reports the consequences, and proposes it to the cluster. Returns the
-    /// mirrors whose copies change, or `None` after a dry run.
+    /// Tries a command on a copy of the configuration, reports the consequences, and proposes it to
+    /// the cluster. Returns the mirrors whose copies change, or `None` after a dry run.
     ///
     /// # Errors
     /// If the cluster refuses the command, or has no space to carry it out.
-    pub async fn change(self: &Arc<Self>, command: Command, how: How, answers: &Answers) -> Outcome<Option<VecSet<MirrorId>>> {
+    pub async fn change(
+        self: &Arc<Self>,
+        command: Command,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<Option<VecSet<MirrorId>>> {
         let before = self.config();
-        let Preview { after, mirrors } = planner::preview(&before, &command).map_err(Failure::new)?;
+        let Preview { after, mirrors } =
+            planner::preview(&before, &command).map_err(Failure::new)?;
         for text in consequences(&before, &after) {
             let _ = answers.send(Answer::Note { text }).await;
         }
@@ -74,8 +100,9 @@ impl Node {
         Ok(Some(mirrors))
     }
 
-    /// Proposes the steps that `plan` finds, and plans again if another change has come first. The cluster also refuses the
-    /// repetition of a command whose reply got lost, so only `is_done` can tell the result.
+    /// Proposes the steps that `plan` finds, and plans again if another change has come first. The
+    /// cluster also refuses the repetition of a command whose reply got lost, so only `is_done` can
+    /// tell the result.
     pub(crate) async fn carry_out(
         &self,
         plan: impl Fn(&Config) -> Outcome<Command>,
@@ -91,7 +118,8 @@ impl Node {
         }
     }
 
-    /// Follows the copies off a node or a disk, whichever command has started that. Fails if they stop, or are no longer to move.
+    /// Follows the copies off a node or a disk, whichever command has started that. Fails if they
+    /// stop, or are no longer to move.
     pub(crate) async fn follow_exit(
         &self,
         drainee: Drainee,
@@ -100,40 +128,74 @@ impl Node {
         is_wanted: impl Fn(&Config) -> bool,
         is_done: impl Fn(&Config) -> bool,
     ) -> Outcome<()> {
-        let is_on_it =
-            |config: &Config, id: &MirrorId| config.mirrors[id].members.iter().any(|copy| config.covers(drainee, copy.disk));
+        let is_on_it = |config: &Config, id: &MirrorId| {
+            config.mirrors[id]
+                .members
+                .iter()
+                .any(|copy| config.covers(drainee, copy.disk))
+        };
         let is_stuck = |config: &Config| config.lacking().any(|id| is_on_it(config, &id));
         let config = self.config();
-        let mirrors = config.mirrors.keys().copied().filter(|id| is_on_it(&config, id)).collect();
-        self.follow(&mirrors, answers, |config| !is_wanted(config) || is_done(config) || is_stuck(config)).await;
+        let mirrors = config
+            .mirrors
+            .keys()
+            .copied()
+            .filter(|id| is_on_it(&config, id))
+            .collect();
+        self.follow(&mirrors, answers, |config| {
+            !is_wanted(config) || is_done(config) || is_stuck(config)
+        })
+        .await;
         match self.config() {
-            config if !is_wanted(&config) => bail!("another command has ended {what}; see 'pulsar status'"),
+            config if !is_wanted(&config) => {
+                bail!("another command has ended {what}; see 'pulsar status'")
+            }
             config if is_stuck(&config) => {
-                bail!("{what} waits, because no other node has room for its last copies; add a node or a disk")
+                bail!(
+                    "{what} waits, because no other node has room for its last copies; add a node \
+                     or a disk"
+                )
             }
             _ => Ok(()),
         }
     }
 
-    /// Reports the progress until the planner can do nothing more for these mirrors, and `is_done` holds. If the client
-    /// disconnects, the cluster continues.
-    pub async fn follow(&self, mirrors: &VecSet<MirrorId>, answers: &Answers, is_done: impl Fn(&Config) -> bool) {
+    /// Reports the progress until the planner can do nothing more for these mirrors, and `is_done`
+    /// holds. If the client disconnects, the cluster continues.
+    pub async fn follow(
+        &self,
+        mirrors: &VecSet<MirrorId>,
+        answers: &Answers,
+        is_done: impl Fn(&Config) -> bool,
+    ) {
         let (mut views, mut known) = (self.cluster.view(), None::<(Arc<Config>, Config)>);
         let (mut all, mut done) = (BTreeMap::<Copy, u64>::new(), 0);
         while !answers.is_closed() {
             let config = views.borrow_and_update().config.clone();
             known.take_if(|(of, _)| *of != config);
             let (_, end) = known.get_or_insert_with(|| (config.clone(), planner::mended(&config)));
-            if mirrors.iter().all(|id| config.mirrors.get(id) == end.mirrors.get(id)) && is_done(&config) {
+            if mirrors
+                .iter()
+                .all(|id| config.mirrors.get(id) == end.mirrors.get(id))
+                && is_done(&config)
+            {
                 return;
             }
             let left: BTreeSet<Copy> = &current(end, mirrors) - &current(&config, mirrors);
             let size_of = |mirror: &MirrorId| end.mirrors.get(mirror).map_or(0, size);
             let facts = self.ask_all::<NodeFacts>(()).await;
-            let resyncs = facts.into_iter().filter_map(|(_, facts)| facts).flat_map(|facts| facts.resync);
-            let of_these = resyncs.filter(|resync| left.contains(&(MirrorId(resync.mirror), DiskId(resync.disk))));
+            let resyncs = facts
+                .into_iter()
+                .filter_map(|(_, facts)| facts)
+                .flat_map(|facts| facts.resync);
+            let of_these = resyncs
+                .filter(|resync| left.contains(&(MirrorId(resync.mirror), DiskId(resync.disk))));
             let compared: u64 = of_these.map(|resync| resync.scanned_bytes).sum();
-            let rest = left.iter().map(|(mirror, _)| size_of(mirror)).sum::<u64>().saturating_sub(compared);
+            let rest = left
+                .iter()
+                .map(|(mirror, _)| size_of(mirror))
+                .sum::<u64>()
+                .saturating_sub(compared);
             // A later plan may choose other places than the first one foresaw.
             let finished = current(&config, mirrors);
             all.retain(|copy, _| finished.contains(copy));
@@ -141,8 +203,18 @@ impl Node {
             let total: u64 = all.values().sum();
             // A node that does not answer, or has finished a copy meanwhile, reports too little.
             done = total.saturating_sub(rest).max(done).min(total);
-            let text = if left.is_empty() { "waiting for the other nodes" } else { "making copies" };
-            let _ = answers.send(Answer::Progress { text: text.into(), done, total }).await;
+            let text = if left.is_empty() {
+                "waiting for the other nodes"
+            } else {
+                "making copies"
+            };
+            let _ = answers
+                .send(Answer::Progress {
+                    text: text.into(),
+                    done,
+                    total,
+                })
+                .await;
             let _ = tokio::time::timeout(LOOK, views.wait_for(|view| view.config != config)).await;
         }
     }
@@ -157,13 +229,23 @@ impl Node {
 
     /// The mounts of all nodes that answer, this node's first.
     pub async fn mounts_everywhere(&self) -> Vec<MountInfo> {
-        let mut facts = self.ask::<NodeFacts>(&Vec::from_iter(self.config().up()), ()).await;
-        facts.remove(&self.cluster.local()).into_iter().chain(facts.into_values()).flat_map(|facts| facts.mounts).collect()
+        let mut facts = self
+            .ask::<NodeFacts>(&Vec::from_iter(self.config().up()), ())
+            .await;
+        facts
+            .remove(&self.cluster.local())
+            .into_iter()
+            .chain(facts.into_values())
+            .flat_map(|facts| facts.mounts)
+            .collect()
     }
 
-    /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails if a node that is up does not
-    /// answer.
-    pub(crate) async fn mounted(&self, is_meant: impl Fn(&str, &str) -> bool) -> Outcome<Vec<String>> {
+    /// Lists the mounts that `is_meant` selects by the names of their node and file system. Fails
+    /// if a node that is up does not answer.
+    pub(crate) async fn mounted(
+        &self,
+        is_meant: impl Fn(&str, &str) -> bool,
+    ) -> Outcome<Vec<String>> {
         if self.mounted_now(&is_meant).await?.is_empty() {
             return Ok(Vec::new());
         }
@@ -175,9 +257,18 @@ impl Node {
     async fn mounted_now(&self, is_meant: impl Fn(&str, &str) -> bool) -> Outcome<Vec<String>> {
         let mut found = Vec::new();
         for (node, facts) in self.ask_all::<NodeFacts>(()).await {
-            let advice = if self.cluster.lease_valid() { "try again" } else { "this node has no majority: see 'pulsar status'" };
-            let facts = facts.ok_or_else(|| Failure::new(format!("{node} did not report its mounts; {advice}")))?;
-            let here = facts.mounts.iter().filter(|mount| is_meant(&node, mount.fs.split('@').next().unwrap_or_default()));
+            let advice = if self.cluster.lease_valid() {
+                "try again"
+            } else {
+                "this node has no majority: see 'pulsar status'"
+            };
+            let facts = facts.ok_or_else(|| {
+                Failure::new(format!("{node} did not report its mounts; {advice}"))
+            })?;
+            let here = facts
+                .mounts
+                .iter()
+                .filter(|mount| is_meant(&node, mount.fs.split('@').next().unwrap_or_default()));
             found.extend(here.map(|mount| format!("{} ({node})", mount.dir)));
         }
         Ok(found)

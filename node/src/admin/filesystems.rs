@@ -17,12 +17,26 @@ const REGION_BYTES: u64 = cluster::ids::REGION_BLOCKS as u64 * BLOCK_SIZE as u64
 /// Describes each disk whose load differs between two configurations.
 fn changing_disks(before: &Config, after: &Config) -> Vec<String> {
     let used = |config: &Config, disk: DiskId| -> u64 {
-        let here = config.mirrors.values().filter(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
-        here.map(|mirror| u64::from(mirror.blocks) * BLOCK_SIZE as u64).sum()
+        let here = config
+            .mirrors
+            .values()
+            .filter(|mirror| mirror.members.iter().any(|copy| copy.disk == disk));
+        here.map(|mirror| u64::from(mirror.blocks) * BLOCK_SIZE as u64)
+            .sum()
     };
     let line = |(id, disk): (&DiskId, &DiskInfo)| {
-        let (now, then, node) = (used(before, *id), used(after, *id), node_name(before, disk.node));
-        (now != then).then(|| format!("disk {id} on {node} goes from {} to {}", human(now), human(then)))
+        let (now, then, node) = (
+            used(before, *id),
+            used(after, *id),
+            node_name(before, disk.node),
+        );
+        (now != then).then(|| {
+            format!(
+                "disk {id} on {node} goes from {} to {}",
+                human(now),
+                human(then)
+            )
+        })
     };
     before.disks.iter().filter_map(line).collect()
 }
@@ -32,17 +46,28 @@ impl Node {
     pub async fn balance(&self, action: TaskAction) -> Outcome<()> {
         self.require(Level::POOL).await?;
         if action != TaskAction::Status {
-            self.propose(Command::Pool(PoolCommand::StopBalance(action == TaskAction::Stop))).await?;
+            self.propose(Command::Pool(PoolCommand::StopBalance(
+                action == TaskAction::Stop,
+            )))
+            .await?;
         }
         Ok(())
     }
 
     /// Changes a property of a file system, and waits for the copies that this moves.
-    pub async fn fs_set(self: &Arc<Self>, name: &str, setting: FsSetting, dry_run: bool, answers: &Answers) -> Outcome<String> {
+    pub async fn fs_set(
+        self: &Arc<Self>,
+        name: &str,
+        setting: FsSetting,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
         self.require(Level::POOL).await?;
         let fs = find_fs(&self.config(), name)?;
         if let FsSetting::Limit(Some(bytes)) = setting
-            && let Some(text) = self.trim_to(fs, bytes.div_ceil(BLOCK_SIZE as u64), dry_run).await?
+            && let Some(text) = self
+                .trim_to(fs, bytes.div_ceil(BLOCK_SIZE as u64), dry_run)
+                .await?
         {
             let _ = answers.send(Answer::Note { text }).await;
             if dry_run {
@@ -50,31 +75,61 @@ impl Node {
             }
         }
         if matches!(setting, FsSetting::Limit(_)) && self.config().limit_of(fs).is_none() {
-            let text = format!("a limit ends the reserve of {name}; 'pulsar fs set {name} reserve=SIZE' sets a new one");
+            let text = format!(
+                "a limit ends the reserve of {name}; 'pulsar fs set {name} reserve=SIZE' sets a \
+                 new one"
+            );
             let _ = answers.send(Answer::Note { text }).await;
         }
         let (command, done) = match setting {
-            FsSetting::Copies(1) => (PoolCommand::SetCopies(fs, 1), "has only one copy of every block".into()),
-            FsSetting::Copies(copies) => (PoolCommand::SetCopies(fs, copies), format!("has {copies} copies of every block")),
-            FsSetting::Limit(None) => (PoolCommand::SetLimit(fs, None), "can use the whole pool".into()),
+            FsSetting::Copies(1) => (
+                PoolCommand::SetCopies(fs, 1),
+                "has only one copy of every block".into(),
+            ),
+            FsSetting::Copies(copies) => (
+                PoolCommand::SetCopies(fs, copies),
+                format!("has {copies} copies of every block"),
+            ),
+            FsSetting::Limit(None) => (
+                PoolCommand::SetLimit(fs, None),
+                "can use the whole pool".into(),
+            ),
             FsSetting::Limit(Some(bytes)) => {
                 let size = human(bytes.div_ceil(REGION_BYTES).saturating_mul(REGION_BYTES));
-                (PoolCommand::SetLimit(fs, Some(bytes.div_ceil(BLOCK_SIZE as u64))), format!("can use up to {size} of the pool"))
+                (
+                    PoolCommand::SetLimit(fs, Some(bytes.div_ceil(BLOCK_SIZE as u64))),
+                    format!("can use up to {size} of the pool"),
+                )
             }
             FsSetting::Spread(key) => {
                 self.require(Level::PLANNER).await?;
-                let done = key.as_ref().map_or("keeps its copies on different nodes".into(), |key| {
-                    format!("keeps its copies on nodes whose labels '{key}' differ")
-                });
+                let done = key
+                    .as_ref()
+                    .map_or("keeps its copies on different nodes".into(), |key| {
+                        format!("keeps its copies on nodes whose labels '{key}' differ")
+                    });
                 (PoolCommand::SetSpread(fs, key), done)
             }
             FsSetting::Reserve(bytes) => return self.reserve(fs, bytes, dry_run).await,
             FsSetting::Name(new) => {
                 self.require_unmounted(name).await?;
-                (PoolCommand::Rename(fs, new.clone()), format!("is now {new}; change the name in /etc/fstab on each node"))
+                (
+                    PoolCommand::Rename(fs, new.clone()),
+                    format!("is now {new}; change the name in /etc/fstab on each node"),
+                )
             }
         };
-        let Some(made) = self.change(Command::Pool(command), How { dry_run, ..How::default() }, answers).await? else {
+        let Some(made) = self
+            .change(
+                Command::Pool(command),
+                How {
+                    dry_run,
+                    ..How::default()
+                },
+                answers,
+            )
+            .await?
+        else {
             return Ok("nothing was changed".into());
         };
         self.follow(&made, answers, |_| true).await;
@@ -84,7 +139,10 @@ impl Node {
     /// Lets a file system take this much at once, and keep it.
     async fn reserve(self: &Arc<Self>, fs: FsId, bytes: u64, dry_run: bool) -> Outcome<String> {
         self.require(Level::REVISIONS).await?;
-        let command = Command::Pool(PoolCommand::SetReserve(fs, bytes.div_ceil(BLOCK_SIZE as u64)));
+        let command = Command::Pool(PoolCommand::SetReserve(
+            fs,
+            bytes.div_ceil(BLOCK_SIZE as u64),
+        ));
         let mut after = Config::clone(&self.config());
         if let Applied::Refused(why) = after.apply(&command) {
             return Err(Failure::new(why));
@@ -92,15 +150,20 @@ impl Node {
         let (name, reserve) = (after.filesystems[&fs].name.clone(), after.reserve_of(fs));
         let is_met = move |config: &Config| config.size_of(fs) >= reserve;
         let plan = move |config: &Config| {
-            planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs)))).map_err(|why| {
-                let size = human(config.size_of(fs) * BLOCK_SIZE as u64);
-                Failure::new(format!("the file system has {size}, and cannot get the rest of that reserve: {why}"))
-            })
+            planner::enlargement(config, fs, Some(reserve.saturating_sub(config.size_of(fs))))
+                .map_err(|why| {
+                    let size = human(config.size_of(fs) * BLOCK_SIZE as u64);
+                    Failure::new(format!(
+                        "the file system has {size}, and cannot get the rest of that reserve: \
+                         {why}"
+                    ))
+                })
         };
         if !is_met(&after) {
             let growth = plan(&after)?;
             after.apply(&growth);
-            self.require_space_for(&name, &self.config(), &after).await?;
+            self.require_space_for(&name, &self.config(), &after)
+                .await?;
         }
         if !dry_run {
             let node = self.clone();
@@ -116,58 +179,101 @@ impl Node {
         let keeps = if dry_run { "would keep" } else { "keeps" };
         Ok(match reserve {
             0 => format!("file system {name} {keeps} no reserve"),
-            _ => format!("file system {name} {keeps} at least {} of the pool", human(reserve * BLOCK_SIZE as u64)),
+            _ => format!(
+                "file system {name} {keeps} at least {} of the pool",
+                human(reserve * BLOCK_SIZE as u64)
+            ),
         })
     }
 
     /// Deletes a file system that no node has mounted.
-    pub async fn fs_delete(self: &Arc<Self>, name: &str, how: How, answers: &Answers) -> Outcome<String> {
+    pub async fn fs_delete(
+        self: &Arc<Self>,
+        name: &str,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
         self.until_member().await?;
         let fs = find_fs(&self.config(), name)?;
         self.require_unmounted(name).await?;
-        if self.change(Command::FsDelete { fs }, how, answers).await?.is_none() {
+        if self
+            .change(Command::FsDelete { fs }, how, answers)
+            .await?
+            .is_none()
+        {
             return Ok("nothing was changed".into());
         }
-        Ok(format!("file system {name} is deleted; its space becomes free soon"))
+        Ok(format!(
+            "file system {name} is deleted; its space becomes free soon"
+        ))
     }
 
     /// Refuses a growth after which the configuration no longer fits on the disks.
     async fn require_space_for(&self, name: &str, before: &Config, after: &Config) -> Outcome<()> {
         if self.has_space_for(before).await && !self.has_space_for(after).await {
             bail!(
-                "{name} cannot grow: it would have so many parts that the disks have no room for a copy of the configuration, which \
-                 'pulsar salvage' needs. Grow by more at a time"
+                "{name} cannot grow: it would have so many parts that the disks have no room for \
+                 a copy of the configuration, which 'pulsar salvage' needs. Grow by more at a time"
             );
         }
         Ok(())
     }
 
     /// Grows a file system while it is in use.
-    pub async fn fs_grow(self: &Arc<Self>, name: &str, size: Option<u64>, dry_run: bool, answers: &Answers) -> Outcome<String> {
+    pub async fn fs_grow(
+        self: &Arc<Self>,
+        name: &str,
+        size: Option<u64>,
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
         self.until_member().await?;
         let before = self.config();
         let fs = find_fs(&before, name)?;
         if let Some(limit) = before.limit_of(fs) {
-            let limit = limit.zip(size).map(|(blocks, more)| blocks.saturating_mul(BLOCK_SIZE as u64).saturating_add(more));
-            return self.fs_set(name, FsSetting::Limit(limit), dry_run, answers).await;
+            let limit = limit.zip(size).map(|(blocks, more)| {
+                blocks
+                    .saturating_mul(BLOCK_SIZE as u64)
+                    .saturating_add(more)
+            });
+            return self
+                .fs_set(name, FsSetting::Limit(limit), dry_run, answers)
+                .await;
         }
-        let (nodes, blocks) = (before.filesystems[&fs].copies, size.map(|size| size.div_ceil(BLOCK_SIZE as u64)));
-        let refusal =
-            move |name: &str, why| format!("{name} cannot grow: {why}. It needs free space on {nodes} nodes, one for each copy");
+        let (nodes, blocks) = (
+            before.filesystems[&fs].copies,
+            size.map(|size| size.div_ceil(BLOCK_SIZE as u64)),
+        );
+        let refusal = move |name: &str, why| {
+            format!(
+                "{name} cannot grow: {why}. It needs free space on {nodes} nodes, one for each \
+                 copy"
+            )
+        };
         let (owned, mut after) = (name.to_owned(), Config::clone(&before));
-        let plan =
-            move |config: &Config| planner::enlargement(config, fs, blocks).map_err(|why| Failure::new(refusal(&owned, why)));
+        let plan = move |config: &Config| {
+            planner::enlargement(config, fs, blocks)
+                .map_err(|why| Failure::new(refusal(&owned, why)))
+        };
         if let Applied::Refused(why) = after.apply(&plan(&before)?) {
             return Err(Failure::new(refusal(name, why)));
         }
         self.require_space_for(name, &before, &after).await?;
         if !dry_run {
             let (node, old_size) = (self.clone(), before.size_of(fs));
-            in_full(async move { node.carry_out(plan, |config| config.size_of(fs) != old_size).await }).await?;
+            in_full(async move {
+                node.carry_out(plan, |config| config.size_of(fs) != old_size)
+                    .await
+            })
+            .await?;
         }
         let shown = |config: &Config| human(config.size_of(fs) * BLOCK_SIZE as u64);
         let has = if dry_run { "would grow" } else { "has grown" };
-        Ok(format!("file system {name} {has} from {} to {}", shown(&before), shown(&after)))
+        Ok(format!(
+            "file system {name} {has} from {} to {}",
+            shown(&before),
+            shown(&after)
+        ))
     }
 }
 
@@ -175,13 +281,23 @@ impl Node {
 pub fn describe_balance(mut config: Config) -> String {
     let balanced = planner::balanced(&config);
     for mirror in config.mirrors.values_mut() {
-        mirror.members.retain(|copy| !matches!(copy.state, MemberState::Syncing { .. }));
+        mirror
+            .members
+            .retain(|copy| !matches!(copy.state, MemberState::Syncing { .. }));
     }
     let state = match config.pool.is_stopped {
         true => "balancing is stopped; 'pulsar balance start' continues it",
-        _ if !balanced.is_at_rest() => return "balancing waits for other nodes or moves; see 'pulsar status'".into(),
+        _ if !balanced.is_at_rest() => {
+            return "balancing waits for other nodes or moves; see 'pulsar status'".into();
+        }
         _ if balanced.mirrors == config.mirrors => "the nodes and their disks are in balance",
         _ => "balancing runs, and every block keeps all its copies meanwhile",
     };
-    [vec![state.into()], consequences(&config, &balanced), changing_disks(&config, &balanced)].concat().join("\n")
+    [
+        vec![state.into()],
+        consequences(&config, &balanced),
+        changing_disks(&config, &balanced),
+    ]
+    .concat()
+    .join("\n")
 }

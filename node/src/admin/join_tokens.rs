@@ -16,9 +16,16 @@ fn id(hash: &[u8; 32]) -> String {
 
 /// The selected tokens: one by its id or by the whole token, or all.
 fn meant(config: &Config, token: Option<&str>) -> Outcome<Vec<[u8; 32]>> {
-    let Some(text) = token.map(str::trim) else { return Ok(config.tokens.keys().copied().collect()) };
+    let Some(text) = token.map(str::trim) else {
+        return Ok(config.tokens.keys().copied().collect());
+    };
     let whole = JoinToken::parse(text).and_then(|token| token.hash()).ok();
-    let is_meant = |hash: &&[u8; 32]| whole.map_or_else(|| id(hash).eq_ignore_ascii_case(text), |whole| **hash == whole);
+    let is_meant = |hash: &&[u8; 32]| {
+        whole.map_or_else(
+            || id(hash).eq_ignore_ascii_case(text),
+            |whole| **hash == whole,
+        )
+    };
     let found: Vec<[u8; 32]> = config.tokens.keys().filter(is_meant).copied().collect();
     if found.is_empty() {
         bail!("there is no such token; 'pulsar token list' shows the valid ones");
@@ -26,14 +33,20 @@ fn meant(config: &Config, token: Option<&str>) -> Outcome<Vec<[u8; 32]>> {
     Ok(found)
 }
 
-/// Whether a token can still admit a machine. The configuration also keeps expired and used-up tokens.
+/// Whether a token can still admit a machine. The configuration also keeps expired and used-up
+/// tokens.
 fn is_valid(token: &JoinTokenInfo, now: u64) -> bool {
     token.expires_unix > now && token.uses != Some(0)
 }
 
 /// Describes the revocation of `hashes`. Counts only the tokens that were still valid in `before`.
 fn revoked_text(before: &Config, hashes: &[[u8; 32]], now: u64) -> String {
-    let was_valid = |hash: &[u8; 32]| before.tokens.get(hash).is_some_and(|token| is_valid(token, now));
+    let was_valid = |hash: &[u8; 32]| {
+        before
+            .tokens
+            .get(hash)
+            .is_some_and(|token| is_valid(token, now))
+    };
     let valid: Vec<[u8; 32]> = hashes.iter().copied().filter(was_valid).collect();
     match &valid[..] {
         [] => "there was no valid token to revoke".into(),
@@ -47,16 +60,26 @@ impl Node {
     pub async fn token_list(&self) -> Outcome<Vec<JoinTokenStatus>> {
         self.until_member().await?;
         let (config, now) = (self.config(), self.host.wall_ns() / 1_000_000_000);
-        let status = |hash, valid_s, uses| JoinTokenStatus { id: id(hash), valid_s, uses };
-        let usable = config.tokens.iter().filter(|(_, token)| is_valid(token, now));
-        Ok(usable.map(|(hash, token)| status(hash, token.expires_unix - now, token.uses)).collect())
+        let status = |hash, valid_s, uses| JoinTokenStatus {
+            id: id(hash),
+            valid_s,
+            uses,
+        };
+        let usable = config
+            .tokens
+            .iter()
+            .filter(|(_, token)| is_valid(token, now));
+        Ok(usable
+            .map(|(hash, token)| status(hash, token.expires_unix - now, token.uses))
+            .collect())
     }
 
     /// Revokes one join token, or all.
     pub async fn token_revoke(&self, token: Option<&str>) -> Outcome<String> {
         self.until_member().await?;
         let (config, now) = (self.config(), self.host.wall_ns() / 1_000_000_000);
-        // This removes invalid tokens as well, because a node with a slower clock may still accept an expired one.
+        // This removes invalid tokens as well, because a node with a slower clock may still accept
+        // an expired one.
         let hashes = meant(&config, token)?;
         for hash in &hashes {
             self.propose(Command::TokenRemove { hash: *hash }).await?;
@@ -76,12 +99,17 @@ mod tests {
     fn revocation_counts_only_valid_tokens() {
         let mut config = Config::default();
         for (byte, expires_unix, uses) in [(1, 10, None), (2, 20, Some(1)), (3, 30, Some(0))] {
-            config.tokens.insert([byte; 32], JoinTokenInfo { expires_unix, uses });
+            config
+                .tokens
+                .insert([byte; 32], JoinTokenInfo { expires_unix, uses });
         }
         let all = meant(&config, None).unwrap();
         assert_eq!(revoked_text(&config, &all, 9), "2 tokens are revoked");
         assert_eq!(revoked_text(&config, &all, 10), "token 02020202 is revoked");
-        assert_eq!(revoked_text(&config, &all, 20), "there was no valid token to revoke");
+        assert_eq!(
+            revoked_text(&config, &all, 20),
+            "there was no valid token to revoke"
+        );
     }
 
     #[test]
@@ -89,11 +117,21 @@ mod tests {
         let token = JoinToken::create([1; 16], Vec::new()).unwrap();
         let known = token.hash().unwrap();
         let mut config = Config::default();
-        config.apply(&Command::Init { cluster: [1; 16], name: "c".into() });
+        config.apply(&Command::Init {
+            cluster: [1; 16],
+            name: "c".into(),
+        });
         for hash in [known, [0xab; 32]] {
-            config.apply(&Command::TokenIssue { hash, expires_unix: 9, uses: None });
+            config.apply(&Command::TokenIssue {
+                hash,
+                expires_unix: 9,
+                uses: None,
+            });
         }
-        assert_eq!(meant(&config, Some(&format!(" {}\n", token.print()))).unwrap(), [known]);
+        assert_eq!(
+            meant(&config, Some(&format!(" {}\n", token.print()))).unwrap(),
+            [known]
+        );
         assert_eq!(meant(&config, Some("ABABABAB")).unwrap(), [[0xab; 32]]);
         assert_eq!(meant(&config, None).unwrap().len(), 2);
         assert!(meant(&config, Some("abab")).is_err());

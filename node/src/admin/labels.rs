@@ -7,15 +7,23 @@ use cluster::config::{Applied, Command, Level, PoolCommand};
 use std::sync::Arc;
 
 impl Node {
-    /// Sets some labels of a node, or removes those without a value. Copies then move by themselves. Returns all its labels.
+    /// Sets some labels of a node, or removes those without a value. Copies then move by
+    /// themselves. Returns all its labels.
     ///
     /// # Errors
     /// If there is no such node, or a label is no valid name. Nothing has changed then.
-    pub async fn label(self: &Arc<Self>, name: &str, labels: &[(String, Option<String>)], answers: &Answers) -> Outcome<String> {
+    pub async fn label(
+        self: &Arc<Self>,
+        name: &str,
+        labels: &[(String, Option<String>)],
+        answers: &Answers,
+    ) -> Outcome<String> {
         self.require(Level::PLANNER).await?;
         let before = self.config();
         let ((node, info), mut after) = (find_node(&before, name)?, (*before).clone());
-        let commands = labels.iter().map(|(key, value)| Command::Pool(PoolCommand::Label(node, key.clone(), value.clone())));
+        let commands = labels.iter().map(|(key, value)| {
+            Command::Pool(PoolCommand::Label(node, key.clone(), value.clone()))
+        });
         for command in commands.clone() {
             if let Applied::Refused(why) = after.apply(&command) {
                 return Err(Failure::new(why));
@@ -24,8 +32,22 @@ impl Node {
         for command in commands {
             self.change(command, How::default(), answers).await?;
         }
-        let all: Vec<String> =
-            after.placement.labels.get(&node).into_iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
-        Ok(format!("{} has {}", info.name, if all.is_empty() { "no labels".into() } else { all.join(" ") }))
+        let all: Vec<String> = after
+            .placement
+            .labels
+            .get(&node)
+            .into_iter()
+            .flatten()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        Ok(format!(
+            "{} has {}",
+            info.name,
+            if all.is_empty() {
+                "no labels".into()
+            } else {
+                all.join(" ")
+            }
+        ))
     }
 }

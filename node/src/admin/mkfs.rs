@@ -20,45 +20,108 @@ pub enum Space {
 }
 
 impl Node {
-    async fn create(&self, name: &str, copies: u8, space: Space, spread: Option<String>) -> Outcome<FsId> {
+    async fn create(
+        &self,
+        name: &str,
+        copies: u8,
+        space: Space,
+        spread: Option<String>,
+    ) -> Outcome<FsId> {
         let blocks = |bytes: Option<u64>| bytes.map(|bytes| bytes.div_ceil(BLOCK_SIZE as u64));
-        self.require(if spread.is_some() { Level::PLANNER } else { Level::FIRST }).await?;
-        let mut new = NewFs { name: name.into(), uuid: self.host.random(), copies, sizing: Sizing::Reserved(None), spread };
+        self.require(if spread.is_some() {
+            Level::PLANNER
+        } else {
+            Level::FIRST
+        })
+        .await?;
+        let mut new = NewFs {
+            name: name.into(),
+            uuid: self.host.random(),
+            copies,
+            sizing: Sizing::Reserved(None),
+            spread,
+        };
         new.sizing = match space {
-            Space::Pooled(limit) if self.config().level >= Level::POOL => Sizing::Pooled(blocks(limit)),
+            Space::Pooled(limit) if self.config().level >= Level::POOL => {
+                Sizing::Pooled(blocks(limit))
+            }
             Space::Pooled(size) | Space::Reserved(size) => Sizing::Reserved(blocks(size)),
             Space::WithSpare => {
                 planner::creation(&self.config(), &new).map_err(Failure::new)?;
                 let Some(size) = self.config().size_with_spare(&new) else {
                     let nodes = u32::from(copies) + 1;
                     bail!(
-                        "--spare with {copies} copies needs disks with free space on {nodes} running nodes, so that one of them can be lost"
+                        "--spare with {copies} copies needs disks with free space on {nodes} \
+                         running nodes, so that one of them can be lost"
                     );
                 };
                 Sizing::Reserved(Some(size))
             }
         };
-        let made = |config: &Config| config.filesystems.iter().find(|(_, fs)| fs.uuid == new.uuid).map(|(id, _)| *id);
-        self.carry_out(|config| planner::creation(config, &new).map_err(Failure::new), |config| made(config).is_some()).await?;
-        made(&self.config()).ok_or_else(|| Failure::new(format!("this node does not know file system {name} yet; try again")))
+        let made = |config: &Config| {
+            config
+                .filesystems
+                .iter()
+                .find(|(_, fs)| fs.uuid == new.uuid)
+                .map(|(id, _)| *id)
+        };
+        self.carry_out(
+            |config| planner::creation(config, &new).map_err(Failure::new),
+            |config| made(config).is_some(),
+        )
+        .await?;
+        made(&self.config()).ok_or_else(|| {
+            Failure::new(format!(
+                "this node does not know file system {name} yet; try again"
+            ))
+        })
     }
 
     /// Creates a file system. If an earlier mkfs was interrupted, completes it.
-    pub async fn mkfs(&self, name: &str, copies: u8, space: Space, spread: Option<String>) -> Outcome<String> {
+    pub async fn mkfs(
+        &self,
+        name: &str,
+        copies: u8,
+        space: Space,
+        spread: Option<String>,
+    ) -> Outcome<String> {
         self.until_member().await?;
         let id = match self.config().fs_named(name).filter(|(_, f)| !f.formatted) {
             Some((interrupted, _)) => interrupted,
             None => self.create(name, copies, space, spread).await?,
         };
         let config = self.config();
-        let Some(info) = config.filesystems.get(&id) else { bail!("this node does not know file system {name} yet; try again") };
+        let Some(info) = config.filesystems.get(&id) else {
+            bail!("this node does not know file system {name} yet; try again")
+        };
         let (hash_key, now) = (self.host.random(), time(self.host.wall_ns()));
-        let params = FormatParams { uuid: info.uuid, hash_key, label: name.into(), uid: 0, gid: 0, mode: 0o755, now };
-        FileSystem::format(&self.sld().disk(id), &params).await.context(|| format!("cannot create file system {name}"))?;
+        let params = FormatParams {
+            uuid: info.uuid,
+            hash_key,
+            label: name.into(),
+            uid: 0,
+            gid: 0,
+            mode: 0o755,
+            now,
+        };
+        FileSystem::format(&self.sld().disk(id), &params)
+            .await
+            .context(|| format!("cannot create file system {name}"))?;
         self.propose(Command::FsFormatted { fs: id }).await?;
         let size = human((config.size_of(id) + config.space_for(id)) * BLOCK_SIZE as u64);
-        let size = if config.limit_of(id).is_some() { format!("up to {size} from the pool") } else { format!("{size} reserved") };
-        let copies = if info.copies == 1 { "1 copy".into() } else { format!("{} copies", info.copies) };
-        Ok(format!("created file system {name}: {size}, {copies} of every block; mount it with 'mount -t pulsarfs {name} DIR'"))
+        let size = if config.limit_of(id).is_some() {
+            format!("up to {size} from the pool")
+        } else {
+            format!("{size} reserved")
+        };
+        let copies = if info.copies == 1 {
+            "1 copy".into()
+        } else {
+            format!("{} copies", info.copies)
+        };
+        Ok(format!(
+            "created file system {name}: {size}, {copies} of every block; mount it with 'mount -t \
+             pulsarfs {name} DIR'"
+        ))
     }
 }

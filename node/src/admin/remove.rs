@@ -8,59 +8,144 @@ use cluster::{DiskId, MirrorId, VecSet};
 use std::sync::Arc;
 
 impl Node {
-    /// Makes the disk of another node this one's. [`Node::add_device`] must follow. Returns the mirrors whose copies change.
+    /// Makes the disk of another node this one's. [`Node::add_device`] must follow. Returns the
+    /// mirrors whose copies change.
     ///
     /// # Errors
     /// If the other node still uses it.
-    pub async fn adopt(self: &Arc<Self>, disk: DiskId, uuid: [u8; 16], answers: &Answers) -> Outcome<VecSet<MirrorId>> {
+    pub async fn adopt(
+        self: &Arc<Self>,
+        disk: DiskId,
+        uuid: [u8; 16],
+        answers: &Answers,
+    ) -> Outcome<VecSet<MirrorId>> {
         self.expect_disk(uuid);
-        let adopted = self.change(Command::DiskAdopt { disk, node: self.cluster.local() }, How::default(), answers).await;
-        adopted.map(Option::unwrap_or_default).inspect_err(|_| self.disown(&uuid))
+        let adopted = self
+            .change(
+                Command::DiskAdopt {
+                    disk,
+                    node: self.cluster.local(),
+                },
+                How::default(),
+                answers,
+            )
+            .await;
+        adopted
+            .map(Option::unwrap_or_default)
+            .inspect_err(|_| self.disown(&uuid))
     }
 
     /// Removes a node. One that is up first gives its copies to the others.
-    pub async fn node_remove(self: &Arc<Self>, name: &str, how: How, answers: &Answers) -> Outcome<String> {
+    pub async fn node_remove(
+        self: &Arc<Self>,
+        name: &str,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
         self.until_member().await?;
         let config = self.config();
         let (id, info) = find_node(&config, name)?;
         let name = info.name.clone();
         if how.cancel {
-            self.change(Command::NodeLeave { node: id, leave: false }, how, answers).await?;
+            self.change(
+                Command::NodeLeave {
+                    node: id,
+                    leave: false,
+                },
+                how,
+                answers,
+            )
+            .await?;
             return Ok(format!("{name} stays in the cluster"));
         }
         if !info.up {
-            let command = Command::NodeRemove { node: id, accept_loss: how.accept_loss };
-            let Some(made) = self.change(command, how, answers).await? else { return Ok("nothing was changed".into()) };
+            let command = Command::NodeRemove {
+                node: id,
+                accept_loss: how.accept_loss,
+            };
+            let Some(made) = self.change(command, how, answers).await? else {
+                return Ok("nothing was changed".into());
+            };
             self.follow(&made, answers, |_| true).await;
-            return Ok(format!("{name} is no longer a node of this cluster; its name and address are free"));
+            return Ok(format!(
+                "{name} is no longer a node of this cluster; its name and address are free"
+            ));
         }
         let mounted = self.mounted(|node, _| node == name).await?;
         if !mounted.is_empty() {
-            bail!("{name} has file systems mounted: unmount {} first", mounted.join(", "));
+            bail!(
+                "{name} has file systems mounted: unmount {} first",
+                mounted.join(", ")
+            );
         }
-        if self.change(Command::NodeLeave { node: id, leave: true }, how, answers).await?.is_none() {
+        if self
+            .change(
+                Command::NodeLeave {
+                    node: id,
+                    leave: true,
+                },
+                how,
+                answers,
+            )
+            .await?
+            .is_none()
+        {
             return Ok("nothing was changed".into());
         }
         let is_me = id == self.cluster().local();
         // If this node itself leaves, its daemon exits when its disks are empty.
-        let has_left = |config: &Config| !config.nodes.contains_key(&id) || is_me && !config.has_copies(id);
+        let has_left =
+            |config: &Config| !config.nodes.contains_key(&id) || is_me && !config.has_copies(id);
         let leaves = |config: &Config| config.nodes.get(&id).is_none_or(|node| node.leaving);
-        self.follow_exit(Drainee::Node(id), &format!("the removal of {name}"), answers, leaves, has_left).await?;
-        Ok(format!("{name} is empty and no longer a node of this cluster; its daemon has stopped"))
+        self.follow_exit(
+            Drainee::Node(id),
+            &format!("the removal of {name}"),
+            answers,
+            leaves,
+            has_left,
+        )
+        .await?;
+        Ok(format!(
+            "{name} is empty and no longer a node of this cluster; its daemon has stopped"
+        ))
     }
 
     /// Moves all copies off a disk, and removes it.
-    pub async fn disk_remove(self: &Arc<Self>, disk: DiskId, how: How, answers: &Answers) -> Outcome<String> {
+    pub async fn disk_remove(
+        self: &Arc<Self>,
+        disk: DiskId,
+        how: How,
+        answers: &Answers,
+    ) -> Outcome<String> {
         self.until_member().await?;
-        if self.change(Command::DiskLeave { disk, leave: !how.cancel }, how, answers).await?.is_none() {
+        if self
+            .change(
+                Command::DiskLeave {
+                    disk,
+                    leave: !how.cancel,
+                },
+                how,
+                answers,
+            )
+            .await?
+            .is_none()
+        {
             return Ok("nothing was changed".into());
         }
         if how.cancel {
             return Ok(format!("{disk} stays in the cluster"));
         }
         let has_left = |config: &Config| !config.disks.contains_key(&disk);
-        self.follow_exit(Drainee::Disk(disk), &format!("the removal of {disk}"), answers, |config| config.leaves(disk), has_left)
-            .await?;
-        Ok(format!("{disk} is empty and no longer a disk of this cluster; you can take it out"))
+        self.follow_exit(
+            Drainee::Disk(disk),
+            &format!("the removal of {disk}"),
+            answers,
+            |config| config.leaves(disk),
+            has_left,
+        )
+        .await?;
+        Ok(format!(
+            "{disk} is empty and no longer a disk of this cluster; you can take it out"
+        ))
     }
 }

@@ -43,9 +43,15 @@ impl Node {
         let what = || "cannot read the accounts".to_owned();
         let fs = self.filesystem(name).await?.1.for_purpose(Purpose::LookUp);
         let is_counting = fs.has_quotas() && self.needs_count(&fs).await.context(what)?;
-        let mut accounts = Accounts { is_counting, root: fs.root().0, ..Accounts::default() };
+        let mut accounts = Accounts {
+            is_counting,
+            root: fs.root().0,
+            ..Accounts::default()
+        };
         for (who, account) in fs.accounts().await.context(what)? {
-            let Some(status) = status_of(&fs, who, &account).await else { continue };
+            let Some(status) = status_of(&fs, who, &account).await else {
+                continue;
+            };
             if let Some(dir) = accounts.directory_of(status.subject) {
                 // No user sees a directory whose way is unknown.
                 let _ = accounts.read_way(&fs, dir).await;
@@ -73,9 +79,20 @@ impl Accounts {
                 Err(FsError::NoData) => None,
                 stored => Acl::decode(&stored?)?,
             };
-            let parent = if at == self.root { at } else { fs.lookup(Ino(at), b"..").await?.ino.0 };
+            let parent = if at == self.root {
+                at
+            } else {
+                fs.lookup(Ino(at), b"..").await?.ino.0
+            };
             let acl = acl.unwrap_or_else(|| Acl::of_mode(found.mode));
-            self.directories.insert(at, Directory { parent, owners: (found.uid, found.gid), acl });
+            self.directories.insert(
+                at,
+                Directory {
+                    parent,
+                    owners: (found.uid, found.gid),
+                    acl,
+                },
+            );
             at = parent;
         }
         Ok(())
@@ -104,38 +121,91 @@ impl Accounts {
     /// The account of a user or a group. The limit for all also binds one that has no file yet.
     fn of_person(&self, subject: fn(Option<u32>) -> Subject, id: u32) -> Option<QuotaStatus> {
         let find = |wanted| self.all.get(&wanted).cloned();
-        let common =
-            || find(subject(None)).filter(|_| id != 0).map(|common| QuotaStatus { subject: subject(Some(id)), ..common });
+        let common = || {
+            find(subject(None))
+                .filter(|_| id != 0)
+                .map(|common| QuotaStatus {
+                    subject: subject(Some(id)),
+                    ..common
+                })
+        };
         find(subject(Some(id))).or_else(common)
     }
 
-    /// The accounts of a user, of their groups, and of the directories that they may enter; or one of these. Without a mount, they can
-    /// enter none.
-    pub fn of_user(&self, uid: u32, groups: &[u32], is_mounted: bool, only: Option<Subject>) -> QuotaList {
-        let only = only.map(|only| if only == Subject::Directory(self.root) { Subject::Root } else { only });
+    /// The accounts of a user, of their groups, and of the directories that they may enter; or one
+    /// of these. Without a mount, they can enter none.
+    pub fn of_user(
+        &self,
+        uid: u32,
+        groups: &[u32],
+        is_mounted: bool,
+        only: Option<Subject>,
+    ) -> QuotaList {
+        let only = only.map(|only| {
+            if only == Subject::Directory(self.root) {
+                Subject::Root
+            } else {
+                only
+            }
+        });
         let of_directory = |account: &QuotaStatus| {
-            let shows_path = self.shows_path(self.directory_of(account.subject).filter(|_| is_mounted)?, uid, groups)?;
-            (shows_path || only.is_some())
-                .then(|| QuotaStatus { path: account.path.clone().filter(|_| shows_path), ..account.clone() })
+            let shows_path = self.shows_path(
+                self.directory_of(account.subject).filter(|_| is_mounted)?,
+                uid,
+                groups,
+            )?;
+            (shows_path || only.is_some()).then(|| QuotaStatus {
+                path: account.path.clone().filter(|_| shows_path),
+                ..account.clone()
+            })
         };
         let distinct = BTreeSet::from_iter(groups.iter().copied());
-        let of_groups = distinct.into_iter().filter_map(|group| self.of_person(Subject::Group, group));
-        let own = self.all.values().filter_map(of_directory).chain(self.of_person(Subject::User, uid)).chain(of_groups);
-        let accounts = own.filter(|account| only.is_none_or(|only| only == account.subject)).collect();
-        QuotaList { schema_version: SCHEMA_VERSION, accounts, is_counting: self.is_counting }
+        let of_groups = distinct
+            .into_iter()
+            .filter_map(|group| self.of_person(Subject::Group, group));
+        let own = self
+            .all
+            .values()
+            .filter_map(of_directory)
+            .chain(self.of_person(Subject::User, uid))
+            .chain(of_groups);
+        let accounts = own
+            .filter(|account| only.is_none_or(|only| only == account.subject))
+            .collect();
+        QuotaList {
+            schema_version: SCHEMA_VERSION,
+            accounts,
+            is_counting: self.is_counting,
+        }
     }
 
     /// The accounts of the directories, with their paths.
     pub fn directories(&self) -> Vec<QuotaStatus> {
-        self.all.values().filter(|account| matches!(account.subject, Subject::Directory(_))).cloned().collect()
+        self.all
+            .values()
+            .filter(|account| matches!(account.subject, Subject::Directory(_)))
+            .cloned()
+            .collect()
     }
 
     /// The accounts that are nearest to their limits, without their paths. The fullest comes first.
     pub fn fullest(&self, count: usize) -> Vec<QuotaStatus> {
-        let fullness = |account: &QuotaStatus| account.fullness().into_iter().flatten().reduce(f64::max);
-        let mut limited = Vec::from_iter(self.all.values().filter_map(|account| Some((fullness(account)?, account))));
+        let fullness =
+            |account: &QuotaStatus| account.fullness().into_iter().flatten().reduce(f64::max);
+        let mut limited = Vec::from_iter(
+            self.all
+                .values()
+                .filter_map(|account| Some((fullness(account)?, account))),
+        );
         limited.sort_by(|a, b| b.0.total_cmp(&a.0));
-        limited.into_iter().take(count).map(|(_, account)| QuotaStatus { path: None, ..account.clone() }).collect()
+        limited
+            .into_iter()
+            .take(count)
+            .map(|(_, account)| QuotaStatus {
+                path: None,
+                ..account.clone()
+            })
+            .collect()
     }
 }
 
@@ -146,16 +216,57 @@ mod tests {
 
     /// Directory 1 is the root. Only user 7 may list 2, and only user 8 may enter 5.
     fn accounts() -> Accounts {
-        let tree = [(1, 1, 0, 0o755), (2, 1, 7, 0o711), (3, 2, 8, 0o755), (4, 2, 0, 0o755), (5, 1, 8, 0o700), (6, 5, 9, 0o777)];
-        let directory = |(ino, parent, owner, mode)| (ino, Directory { parent, owners: (owner, 0), acl: Acl::of_mode(mode) });
-        let subjects =
-            [Root, Dir(3), Dir(4), Dir(5), Dir(6), User(Some(7)), User(Some(8)), User(None), Group(Some(20)), Group(Some(21))];
+        let tree = [
+            (1, 1, 0, 0o755),
+            (2, 1, 7, 0o711),
+            (3, 2, 8, 0o755),
+            (4, 2, 0, 0o755),
+            (5, 1, 8, 0o700),
+            (6, 5, 9, 0o777),
+        ];
+        let directory = |(ino, parent, owner, mode)| {
+            (
+                ino,
+                Directory {
+                    parent,
+                    owners: (owner, 0),
+                    acl: Acl::of_mode(mode),
+                },
+            )
+        };
+        let subjects = [
+            Root,
+            Dir(3),
+            Dir(4),
+            Dir(5),
+            Dir(6),
+            User(Some(7)),
+            User(Some(8)),
+            User(None),
+            Group(Some(20)),
+            Group(Some(21)),
+        ];
         let account = |(subject, files)| {
             let limit_files = (subject != Root).then_some(10);
-            (subject, QuotaStatus { subject, path: Some("/path".into()), used_bytes: 0, limit_bytes: None, files, limit_files })
+            (
+                subject,
+                QuotaStatus {
+                    subject,
+                    path: Some("/path".into()),
+                    used_bytes: 0,
+                    limit_bytes: None,
+                    files,
+                    limit_files,
+                },
+            )
         };
         let all = subjects.into_iter().zip(0..).map(account).collect();
-        Accounts { all, is_counting: false, root: 1, directories: tree.map(directory).into() }
+        Accounts {
+            all,
+            is_counting: false,
+            root: 1,
+            directories: tree.map(directory).into(),
+        }
     }
 
     fn subjects(accounts: &[QuotaStatus]) -> Vec<Subject> {
@@ -164,9 +275,17 @@ mod tests {
 
     #[test]
     fn users_see_only_their_own_accounts() {
-        let seen = |uid, groups, is_mounted, only| accounts().of_user(uid, groups, is_mounted, only).accounts;
-        assert_eq!(subjects(&seen(7, &[20, 20], true, None)), [Root, Dir(3), Dir(4), User(Some(7)), Group(Some(20))]);
-        assert_eq!(subjects(&seen(8, &[22], true, None)), [Root, Dir(3), Dir(5), Dir(6), User(Some(8))]);
+        let seen = |uid, groups, is_mounted, only| {
+            accounts().of_user(uid, groups, is_mounted, only).accounts
+        };
+        assert_eq!(
+            subjects(&seen(7, &[20, 20], true, None)),
+            [Root, Dir(3), Dir(4), User(Some(7)), Group(Some(20))]
+        );
+        assert_eq!(
+            subjects(&seen(8, &[22], true, None)),
+            [Root, Dir(3), Dir(5), Dir(6), User(Some(8))]
+        );
         assert_eq!(subjects(&seen(9, &[], true, None)), [Root, User(Some(9))]);
         assert_eq!(subjects(&seen(8, &[], false, None)), [User(Some(8))]);
         assert_eq!(subjects(&seen(9, &[], true, Some(Dir(1)))), [Root]);
@@ -181,7 +300,18 @@ mod tests {
     #[test]
     fn monitors_see_the_fullest_without_names() {
         let fullest = accounts().fullest(4);
-        assert_eq!(subjects(&fullest), [Group(Some(21)), Group(Some(20)), User(Some(8)), User(Some(7))]);
-        assert!(fullest.iter().all(|account| account.path.is_none()) && accounts().fullest(99).len() == 8);
+        assert_eq!(
+            subjects(&fullest),
+            [
+                Group(Some(21)),
+                Group(Some(20)),
+                User(Some(8)),
+                User(Some(7))
+            ]
+        );
+        assert!(
+            fullest.iter().all(|account| account.path.is_none())
+                && accounts().fullest(99).len() == 8
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the volumes that have no quota, as those from a replica or a backup. No account names them.
+//! Finds the volumes that have no quota, as those from a replica or a backup. No account names
+//! them.
 //!
 //! Invariant: the search costs an absent node none of its changes.
 
@@ -18,33 +19,76 @@ const SPEC_BYTES_MAX: u32 = 1 << 16;
 
 /// The directory with a volume's files, and whether its description gives it a size.
 async fn describe(fs: &FileSystem, home: Ino) -> fs::Result<(Ino, bool)> {
-    let (data, spec) = (fs.lookup(home, b"data").await?.ino, fs.lookup(home, b"volume.json").await?.ino);
-    let spec = fs.read_unnoticed(spec, 0, SPEC_BYTES_MAX).await?.contiguous();
-    Ok((data, serde_json::from_slice::<serde_json::Value>(&spec).is_ok_and(|spec| spec["size_bytes"].is_u64())))
+    let (data, spec) = (
+        fs.lookup(home, b"data").await?.ino,
+        fs.lookup(home, b"volume.json").await?.ino,
+    );
+    let spec = fs
+        .read_unnoticed(spec, 0, SPEC_BYTES_MAX)
+        .await?
+        .contiguous();
+    Ok((
+        data,
+        serde_json::from_slice::<serde_json::Value>(&spec)
+            .is_ok_and(|spec| spec["size_bytes"].is_u64()),
+    ))
 }
 
 impl Node {
-    /// The volumes of a file system that lack a quota. The `accounts` spare it a look at the others.
-    pub async fn volumes_without_quota(&self, name: &str, accounts: &Accounts) -> Outcome<Vec<VolumeStatus>> {
-        let ((id, fs), what) = (self.filesystem(name).await?, || "cannot list the volumes".to_owned());
-        let (fs, accounts, mut homes) = (fs.for_purpose(Purpose::LookUp), accounts.directories(), Vec::new());
-        let known = BTreeSet::from_iter(accounts.iter().filter_map(|account| name_in(account.path.as_deref()?)));
+    /// The volumes of a file system that lack a quota. The `accounts` spare it a look at the
+    /// others.
+    pub async fn volumes_without_quota(
+        &self,
+        name: &str,
+        accounts: &Accounts,
+    ) -> Outcome<Vec<VolumeStatus>> {
+        let ((id, fs), what) = (self.filesystem(name).await?, || {
+            "cannot list the volumes".to_owned()
+        });
+        let (fs, accounts, mut homes) = (
+            fs.for_purpose(Purpose::LookUp),
+            accounts.directories(),
+            Vec::new(),
+        );
+        let known = BTreeSet::from_iter(
+            accounts
+                .iter()
+                .filter_map(|account| name_in(account.path.as_deref()?)),
+        );
         let mut note = |entry: DirEntry| {
-            let name = str::from_utf8(&entry.name).ok().filter(|name| is_name(name) && !known.contains(name));
+            let name = str::from_utf8(&entry.name)
+                .ok()
+                .filter(|name| is_name(name) && !known.contains(name));
             homes.extend(name.map(|name| (name.to_owned(), entry.ino)));
             homes.len() < VOLUMES_MAX
         };
         match fs.lookup_path(TOP.as_bytes()).await {
             Err(FsError::NotFound) => {}
-            top => fs.read_directory_unnoticed(top.context(what)?.ino, 2, &mut note, Detail::Names).await.context(what)?,
+            top => fs
+                .read_directory_unnoticed(top.context(what)?.ino, 2, &mut note, Detail::Names)
+                .await
+                .context(what)?,
         }
         // A volume may be newer than the caller's accounts.
-        let newest = if homes.is_empty() { Vec::new() } else { fs.accounts().await.context(what)? };
-        let projects = newest.into_iter().filter_map(|(_, account)| account.project.filter(|project| !project.is_dissolved));
-        let (limited, mut all) = (BTreeSet::from_iter(projects.map(|project| project.dir)), Vec::new());
+        let newest = if homes.is_empty() {
+            Vec::new()
+        } else {
+            fs.accounts().await.context(what)?
+        };
+        let projects = newest
+            .into_iter()
+            .filter_map(|(_, account)| account.project.filter(|project| !project.is_dissolved));
+        let (limited, mut all) = (
+            BTreeSet::from_iter(projects.map(|project| project.dir)),
+            Vec::new(),
+        );
         let is_writable = !self.config().snapshots_of(id).sites.is_read_only();
         for (own, home) in homes {
-            if let Some((_, has_size)) = describe(&fs, home).await.ok().filter(|(data, _)| !limited.contains(data)) {
+            if let Some((_, has_size)) = describe(&fs, home)
+                .await
+                .ok()
+                .filter(|(data, _)| !limited.contains(data))
+            {
                 all.push(VolumeStatus {
                     fs: name.into(),
                     name: own,

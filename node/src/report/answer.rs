@@ -95,18 +95,25 @@ impl Answer {
 
     /// Builds a piece of binary output.
     pub fn output(bytes: &[u8]) -> Answer {
-        Answer::Output { bytes: bytes.iter().copied().map(char::from).collect() }
+        Answer::Output {
+            bytes: bytes.iter().copied().map(char::from).collect(),
+        }
     }
 
     /// Builds an error answer with a message.
     pub fn error(message: impl Into<String>) -> Answer {
-        Answer::Error { message: message.into() }
+        Answer::Error {
+            message: message.into(),
+        }
     }
 
     /// Whether no answer follows this one.
     pub fn is_last(&self) -> bool {
         match self {
-            Answer::Event(_) | Answer::Progress { .. } | Answer::Note { .. } | Answer::Output { .. } => false,
+            Answer::Event(_)
+            | Answer::Progress { .. }
+            | Answer::Note { .. }
+            | Answer::Output { .. } => false,
             Answer::Broken(broken) => !broken.more,
             _ => true,
         }

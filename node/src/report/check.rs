@@ -15,37 +15,67 @@ const LINES_MAX: usize = 200;
 const UNNAMED_MAX: usize = 20;
 /// The path of an inode, or its number if the path is unknown.
 pub async fn place_of(fs: &FileSystem, ino: Ino) -> String {
-    fs.likely_path_of(ino).await.map_or_else(|| ino.to_string(), |path| show_path(&path))
+    fs.likely_path_of(ino)
+        .await
+        .map_or_else(|| ino.to_string(), |path| show_path(&path))
 }
 
 /// The result of a check, as text and as JSON.
 pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskReport {
-    let mut listed: Vec<&Issue> = found.issues.iter().filter(|issue| !issue.is_leftover()).collect();
+    let mut listed: Vec<&Issue> = found
+        .issues
+        .iter()
+        .filter(|issue| !issue.is_leftover())
+        .collect();
     listed.sort_by_key(|issue| !issue.is_damage());
     listed.truncate(LINES_MAX.min(found.damage as usize + UNNAMED_MAX));
     let mut lines = Vec::new();
     for issue in listed {
-        let kind = if issue.is_damage() { "damage" } else { "no name" };
-        lines.push(format!("{name}: {kind}: {}: {}", place_of(fs, issue.ino).await, issue.problem));
+        let kind = if issue.is_damage() {
+            "damage"
+        } else {
+            "no name"
+        };
+        lines.push(format!(
+            "{name}: {kind}: {}: {}",
+            place_of(fs, issue.ino).await,
+            issue.problem
+        ));
     }
     if let more @ 1.. = found.damage + found.unnamed - lines.len() as u64 {
         lines.push(format!("{name}: and {more} more"));
     }
-    let [used, size] = [found.blocks_used, found.blocks].map(|blocks| human(blocks * BLOCK_SIZE as u64));
-    let Report { directories, files, names, .. } = found;
-    lines.push(format!("{name}: {directories} directories, {files} files, {names} names; {used} of {size} in use"));
+    let [used, size] =
+        [found.blocks_used, found.blocks].map(|blocks| human(blocks * BLOCK_SIZE as u64));
+    let Report {
+        directories,
+        files,
+        names,
+        ..
+    } = found;
+    lines.push(format!(
+        "{name}: {directories} directories, {files} files, {names} names; {used} of {size} in use"
+    ));
     if found.unnamed > 0 {
-        lines.push(format!("{name}: {} files and directories have no name; 'pulsar fsck {name} --repair' restores it, or moves them to lost+found", found.unnamed));
+        lines.push(format!(
+            "{name}: {} files and directories have no name; 'pulsar fsck {name} --repair' \
+             restores it, or moves them to lost+found",
+            found.unnamed
+        ));
     }
     // Beside damage, leaked blocks can be the remains that a repair needs.
     if found.leftovers > 0 && found.is_sound() {
         lines.push(format!(
-            "{name}: {} harmless leftovers of crashes ({} leaked blocks); 'pulsar gc start {name}' removes them",
+            "{name}: {} harmless leftovers of crashes ({} leaked blocks); 'pulsar gc start \
+             {name}' removes them",
             found.leftovers, found.blocks_leaked
         ));
     }
     if !found.is_sound() {
-        lines.push(format!("{name}: 'pulsar fsck {name} --repair' repairs what it can; add --dry-run to see its changes first"));
+        lines.push(format!(
+            "{name}: 'pulsar fsck {name} --repair' repairs what it can; add --dry-run to see its \
+             changes first"
+        ));
     }
     let state = match (found.is_sound(), found.unnamed) {
         (false, _) => "DAMAGED",
@@ -67,16 +97,30 @@ pub async fn report_of(name: &str, fs: &FileSystem, found: &Report) -> TaskRepor
 
 /// The number of a run's findings, and their description.
 pub(crate) fn summary(name: &str, r: &GcReport, dry_run: bool) -> (u64, Vec<String>) {
-    let (freed, moved) = if dry_run { ("to be freed", "would be moved") } else { ("freed", "were moved") };
+    let (freed, moved) = if dry_run {
+        ("to be freed", "would be moved")
+    } else {
+        ("freed", "were moved")
+    };
     let mut lines = vec![format!(
-        "{name}: {} leaked blocks and {} removed inodes {freed}; {} names, {} records and {} counts corrected; {} objects skipped",
+        "{name}: {} leaked blocks and {} removed inodes {freed}; {} names, {} records and {} \
+         counts corrected; {} objects skipped",
         r.leaked, r.orphans, r.names, r.records, r.counts, r.skipped
     )];
     if r.truncations > 0 {
-        lines.push(format!("{name}: the rest of {} truncated files {freed}", r.truncations));
+        lines.push(format!(
+            "{name}: the rest of {} truncated files {freed}",
+            r.truncations
+        ));
     }
     if r.rescued > 0 {
-        lines.push(format!("{name}: {} files and directories without a name {moved} to lost+found", r.rescued));
+        lines.push(format!(
+            "{name}: {} files and directories without a name {moved} to lost+found",
+            r.rescued
+        ));
     }
-    (r.leaked + r.orphans + r.rescued + r.records + r.names + r.counts + r.truncations, lines)
+    (
+        r.leaked + r.orphans + r.rescued + r.records + r.names + r.counts + r.truncations,
+        lines,
+    )
 }

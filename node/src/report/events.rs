@@ -1,5 +1,6 @@
-//! The event stream, which `pulsar events` shows. A pure function computes the cluster's events from the differences of
-//! successive views. Other layers add theirs (repairs, lost data). The newest [`EventLog::KEPT`] are kept.
+//! The event stream, which `pulsar events` shows. A pure function computes the cluster's events
+//! from the differences of successive views. Other layers add theirs (repairs, lost data). The
+//! newest [`EventLog::KEPT`] are kept.
 
 use super::status::{layer_name, node_name};
 use cluster::config::{DiskHealth, MemberState};
@@ -114,20 +115,41 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
     let was = &*before.config;
     if before.member != new.member {
         if new.member {
-            say(Kind::LetIn, false, "this node is now a member of the cluster".into());
+            say(
+                Kind::LetIn,
+                false,
+                "this node is now a member of the cluster".into(),
+            );
         } else {
-            say(Kind::CutOff, true, "the cluster declared this node dead; its programs wait until it rejoins".into());
+            say(
+                Kind::CutOff,
+                true,
+                "the cluster declared this node dead; its programs wait until it rejoins".into(),
+            );
         }
     }
     for (id, node) in &config.nodes {
         let old = was.nodes.get(id);
         match old {
-            None => say(Kind::NodeJoined, false, format!("node {} ({}) joined", node.name, node.addr)),
-            Some(old) if old.up && !node.up => say(Kind::NodeDown, true, format!("node {} is down", node.name)),
+            None => say(
+                Kind::NodeJoined,
+                false,
+                format!("node {} ({}) joined", node.name, node.addr),
+            ),
+            Some(old) if old.up && !node.up => {
+                say(Kind::NodeDown, true, format!("node {} is down", node.name))
+            }
             Some(_) => {}
         }
         if node.up && old.is_none_or(|old| !old.up || old.incarnation != node.incarnation) {
-            say(Kind::NodeUp, false, format!("node {} is up (incarnation {})", node.name, node.incarnation.0));
+            say(
+                Kind::NodeUp,
+                false,
+                format!(
+                    "node {} is up (incarnation {})",
+                    node.name, node.incarnation.0
+                ),
+            );
         }
     }
     for (id, disk) in &config.disks {
@@ -138,60 +160,118 @@ pub fn changes(old: Option<&View>, new: &View) -> Vec<News> {
             Some(old) if old.health == disk.health => {}
             Some(_) => match disk.health {
                 DiskHealth::Failed => say(Kind::DiskFault, true, format!("{place} failed")),
-                DiskHealth::Missing => say(Kind::DiskFault, true, format!("{place} is missing: pulsard there runs without it")),
+                DiskHealth::Missing => say(
+                    Kind::DiskFault,
+                    true,
+                    format!("{place} is missing: pulsard there runs without it"),
+                ),
                 DiskHealth::Good => say(Kind::DiskAdded, false, format!("{place} is in use again")),
             },
         }
     }
     for (id, fs) in &config.filesystems {
         if fs.formatted && !was.filesystems.get(id).is_some_and(|f| f.formatted) {
-            say(Kind::FsMade, false, format!("file system {} was created (copies: {})", fs.name, fs.copies));
+            say(
+                Kind::FsMade,
+                false,
+                format!(
+                    "file system {} was created (copies: {})",
+                    fs.name, fs.copies
+                ),
+            );
         }
     }
     // A disk holds many copies, and they change together.
     let mut copies: Vec<(DiskId, MemberState, Vec<MirrorId>)> = Vec::new();
     for (id, mirror) in &config.mirrors {
-        let Some(old) = was.mirrors.get(id) else { continue };
+        let Some(old) = was.mirrors.get(id) else {
+            continue;
+        };
         for member in &mirror.members {
-            let Some(then) = old.members.iter().find(|m| m.disk == member.disk).map(|m| m.state) else { continue };
+            let Some(then) = old
+                .members
+                .iter()
+                .find(|m| m.disk == member.disk)
+                .map(|m| m.state)
+            else {
+                continue;
+            };
             if then == member.state {
                 continue;
             }
-            match copies.iter_mut().find(|(disk, state, _)| (*disk, *state) == (member.disk, member.state)) {
+            match copies
+                .iter_mut()
+                .find(|(disk, state, _)| (*disk, *state) == (member.disk, member.state))
+            {
                 Some((.., mirrors)) => mirrors.push(*id),
                 None => copies.push((member.disk, member.state, vec![*id])),
             }
         }
     }
     for (disk, state, mirrors) in copies {
-        let node = config.node_of(disk).map_or_else(|| "?".into(), |n| node_name(config, n));
+        let node = config
+            .node_of(disk)
+            .map_or_else(|| "?".into(), |n| node_name(config, n));
         let (copy, is, has) = match mirrors[..] {
-            [id] => (format!("copy of mirror {id} on disk {disk} ({node})"), "is", "has"),
-            _ => (format!("{} copies on disk {disk} ({node})", mirrors.len()), "are", "have"),
+            [id] => (
+                format!("copy of mirror {id} on disk {disk} ({node})"),
+                "is",
+                "has",
+            ),
+            _ => (
+                format!("{} copies on disk {disk} ({node})", mirrors.len()),
+                "are",
+                "have",
+            ),
         };
         let (kind, text) = match state {
             MemberState::InSync => (Kind::CopyInSync, format!("{is} in sync")),
-            MemberState::Stale { since } => (Kind::CopyStale, format!("{has} been out of date since epoch {}", since.0)),
-            MemberState::Syncing { since } => {
-                (Kind::CopySyncing, format!("{is} being brought up to date with all changes since epoch {}", since.0))
-            }
+            MemberState::Stale { since } => (
+                Kind::CopyStale,
+                format!("{has} been out of date since epoch {}", since.0),
+            ),
+            MemberState::Syncing { since } => (
+                Kind::CopySyncing,
+                format!(
+                    "{is} being brought up to date with all changes since epoch {}",
+                    since.0
+                ),
+            ),
         };
         say(kind, kind == Kind::CopyStale, format!("{copy} {text}"));
     }
     if config.epoch != was.epoch {
-        say(Kind::Epoch, false, format!("epoch {}: {}", config.epoch.0, who(new)));
+        say(
+            Kind::Epoch,
+            false,
+            format!("epoch {}: {}", config.epoch.0, who(new)),
+        );
     }
     if new.recovered != before.recovered && new.recovered > cluster::Layer::None {
         let name = layer_name(new.recovered);
-        let all = if new.recovered == cluster::Layer::Fs { "; recovery is complete" } else { "" };
-        say(Kind::Recovered, false, format!("epoch {}: layer {name} has recovered{all}", config.epoch.0));
+        let all = if new.recovered == cluster::Layer::Fs {
+            "; recovery is complete"
+        } else {
+            ""
+        };
+        say(
+            Kind::Recovered,
+            false,
+            format!("epoch {}: layer {name} has recovered{all}", config.epoch.0),
+        );
     }
     out
 }
 
 fn who(view: &View) -> String {
     let names = |up: bool| {
-        let names: Vec<&str> = view.config.nodes.values().filter(|n| n.up == up).map(|n| n.name.as_str()).collect();
+        let names: Vec<&str> = view
+            .config
+            .nodes
+            .values()
+            .filter(|n| n.up == up)
+            .map(|n| n.name.as_str())
+            .collect();
         names.join(", ")
     };
     let (up, down) = (names(true), names(false));
@@ -223,7 +303,14 @@ impl EventLog {
 
     /// An empty log. `wall_ns` returns the nanoseconds since 1970.
     pub fn new(wall_ns: Arc<dyn Fn() -> u64 + Send + Sync>) -> Self {
-        EventLog { state: Mutex::new(State { next: 1, ..State::default() }), wall_ns, newest: watch::channel(0).0 }
+        EventLog {
+            state: Mutex::new(State {
+                next: 1,
+                ..State::default()
+            }),
+            wall_ns,
+            newest: watch::channel(0).0,
+        }
     }
 
     /// Adds an event.
@@ -245,7 +332,15 @@ impl EventLog {
         if state.events.len() == Self::KEPT {
             state.events.pop_front();
         }
-        state.events.push_back(Event { seq, time_ms, epoch, kind, bad, text, service });
+        state.events.push_back(Event {
+            seq,
+            time_ms,
+            epoch,
+            kind,
+            bad,
+            text,
+            service,
+        });
         drop(state);
         self.newest.send_replace(seq);
     }
@@ -260,7 +355,13 @@ impl EventLog {
 
     /// Events after number `seq`.
     pub fn since(&self, seq: u64) -> Vec<Event> {
-        self.state.lock().events.iter().filter(|e| e.seq > seq).cloned().collect()
+        self.state
+            .lock()
+            .events
+            .iter()
+            .filter(|e| e.seq > seq)
+            .cloned()
+            .collect()
     }
 
     /// The number of the newest event. The receiver is notified of each new one.
@@ -273,7 +374,10 @@ impl EventLog {
 pub(crate) fn space_text(what: &str, lacks: Option<&str>) -> String {
     match lacks {
         Some(why) => {
-            format!("{what} has no free space, so writes to it wait: {why}; free some space on the file system that holds it")
+            format!(
+                "{what} has no free space, so writes to it wait: {why}; free some space on the \
+                 file system that holds it"
+            )
         }
         None => format!("{what} has free space again"),
     }
@@ -291,10 +395,14 @@ mod tests {
         let mut config = three();
         config.epoch = Epoch(8);
         config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
-        config.mirrors.get_mut(&MirrorId(1)).unwrap().members[1].state = MemberState::Stale { since: Epoch(7) };
+        config.mirrors.get_mut(&MirrorId(1)).unwrap().members[1].state =
+            MemberState::Stale { since: Epoch(7) };
         let mut without = view(config);
         without.recovered = Layer::None;
-        let texts: Vec<String> = changes(Some(&all), &without).into_iter().map(|(_, _, t)| t).collect();
+        let texts: Vec<String> = changes(Some(&all), &without)
+            .into_iter()
+            .map(|(_, _, t)| t)
+            .collect();
         assert_eq!(
             texts,
             [
@@ -305,8 +413,14 @@ mod tests {
         );
         let mut recovered = without.clone();
         recovered.recovered = Layer::Fs;
-        let texts: Vec<String> = changes(Some(&without), &recovered).into_iter().map(|(_, _, t)| t).collect();
-        assert_eq!(texts, ["epoch 8: layer fs has recovered; recovery is complete"]);
+        let texts: Vec<String> = changes(Some(&without), &recovered)
+            .into_iter()
+            .map(|(_, _, t)| t)
+            .collect();
+        assert_eq!(
+            texts,
+            ["epoch 8: layer fs has recovered; recovery is complete"]
+        );
         assert!(changes(Some(&all), &all).is_empty());
     }
 

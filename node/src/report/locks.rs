@@ -22,7 +22,8 @@ pub struct Lock {
     pub fs: String,
     /// The file's inode number.
     pub inode: u64,
-    /// One of the file's paths in its file system; `None` if it has no name, or the name is out of reach.
+    /// One of the file's paths in its file system; `None` if it has no name, or the name is out of
+    /// reach.
     pub path: Option<String>,
     /// Name of the node on which the process runs.
     pub node: String,

@@ -1,4 +1,5 @@
-//! Losses of the data and the locks of programs: the report of `pulsar losses`, and the [`Record`] that each node keeps.
+//! Losses of the data and the locks of programs: the report of `pulsar losses`, and the [`Record`]
+//! that each node keeps.
 
 mod record;
 
@@ -36,7 +37,8 @@ pub enum Cause {
 /// One event in which a node lost data or locks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Loss {
-    /// When the node learned of the loss, in milliseconds since 1970. It grows with each loss of a node.
+    /// When the node learned of the loss, in milliseconds since 1970. It grows with each loss of a
+    /// node.
     pub time_ms: u64,
     /// Name of the node that lost the data, or on which an administrator accepted the loss.
     pub node: String,
@@ -51,8 +53,8 @@ pub struct Loss {
     /// The programs whose calls the mounts refuse.
     #[serde(rename = "barred")]
     pub blocked: Vec<BlockedProgram>,
-    /// Whether the files have lost locks, and no data. This is no cause of its own, because older daemons would take that for
-    /// damage of the record.
+    /// Whether the files have lost locks, and no data. This is no cause of its own, because older
+    /// daemons would take that for damage of the record.
     #[serde(default)]
     pub of_locks: bool,
 }
@@ -76,7 +78,8 @@ pub struct LostFile {
 pub struct LockHolder {
     /// The process.
     pub pid: u32,
-    /// The name of its program, with unprintable bytes escaped; `None` if it has exited, and left the lock to another process.
+    /// The name of its program, with unprintable bytes escaped; `None` if it has exited, and left
+    /// the lock to another process.
     pub command: Option<String>,
 }
 
@@ -130,7 +133,8 @@ pub struct LossReport {
     pub schema_version: u32,
     /// The losses, oldest first.
     pub items: Vec<Loss>,
-    /// The nodes that have lost data and do not answer. The items have only the last loss of each, without its files.
+    /// The nodes that have lost data and do not answer. The items have only the last loss of each,
+    /// without its files.
     pub silent: Vec<String>,
     /// Whether the node that reports is in the majority. Otherwise it may not know all losses.
     #[serde(default)]
@@ -142,33 +146,72 @@ impl Loss {
     pub fn of(time_ms: u64, cause: Cause, fs: &str, mut files: Vec<LostFile>) -> Loss {
         let file_count = Some(files.len()).filter(|count| *count > 0);
         files.truncate(FILES_MAX);
-        Loss { time_ms, cause, fs: Some(fs.into()), file_count, files, ..Loss::default() }
+        Loss {
+            time_ms,
+            cause,
+            fs: Some(fs.into()),
+            file_count,
+            files,
+            ..Loss::default()
+        }
     }
 
     /// A loss of locks, each with the inode of its file.
-    pub fn of_locks(time_ms: u64, cause: Cause, fs: &str, mut locks: Vec<(u64, LockHolder)>) -> Loss {
+    pub fn of_locks(
+        time_ms: u64,
+        cause: Cause,
+        fs: &str,
+        mut locks: Vec<(u64, LockHolder)>,
+    ) -> Loss {
         locks.sort();
         locks.dedup();
         let file = |locks: &[(u64, LockHolder)]| {
-            let holders = locks.iter().take(HOLDERS_MAX).map(|(_, holder)| holder.clone()).collect();
-            LostFile { inode: locks[0].0, holders, ..LostFile::default() }
+            let holders = locks
+                .iter()
+                .take(HOLDERS_MAX)
+                .map(|(_, holder)| holder.clone())
+                .collect();
+            LostFile {
+                inode: locks[0].0,
+                holders,
+                ..LostFile::default()
+            }
         };
-        Loss { of_locks: true, ..Loss::of(time_ms, cause, fs, locks.chunk_by(|a, b| a.0 == b.0).map(file).collect()) }
+        Loss {
+            of_locks: true,
+            ..Loss::of(
+                time_ms,
+                cause,
+                fs,
+                locks.chunk_by(|a, b| a.0 == b.0).map(file).collect(),
+            )
+        }
     }
 
     /// Describes the loss and its cause, without the node, the time or the name of a file.
     pub fn what(&self) -> String {
-        let fs = self.fs.as_ref().map_or_else(|| "any file system".into(), |fs| format!("file system {fs}"));
-        let files = self.file_count.map_or_else(|| "unknown files".into(), |count| format!("{count} file(s)"));
+        let fs = self.fs.as_ref().map_or_else(
+            || "any file system".into(),
+            |fs| format!("file system {fs}"),
+        );
+        let files = self.file_count.map_or_else(
+            || "unknown files".into(),
+            |count| format!("{count} file(s)"),
+        );
         let why = match self.cause {
             Cause::Crash => "pulsard crashed",
             Cause::CutOff => "the node was cut off",
             Cause::Stop => "pulsard could not flush it before it stopped",
             Cause::Accepted if self.fs.is_none() => {
-                return "'--accept-loss' may have given up the newest data of each file system".into();
+                return "'--accept-loss' may have given up the newest data of each file system"
+                    .into();
             }
-            Cause::Accepted => return format!("'--accept-loss' has given up the newest data of {fs}"),
-            Cause::Unknown => return "the record of losses is unreadable, so data may have been lost".into(),
+            Cause::Accepted => {
+                return format!("'--accept-loss' has given up the newest data of {fs}");
+            }
+            Cause::Unknown => {
+                return "the record of losses is unreadable, so data may have been lost".into();
+            }
         };
         if self.of_locks {
             return format!("programs have lost their locks on {files} of {fs}: {why}");
@@ -180,8 +223,9 @@ impl Loss {
 impl LostFile {
     /// Names the processes that have lost a lock on the file. `None` if it has lost data.
     pub fn held_by(&self) -> Option<String> {
-        let name =
-            |LockHolder { pid, command }: &LockHolder| format!("process {pid} ({})", command.as_deref().unwrap_or("ended"));
+        let name = |LockHolder { pid, command }: &LockHolder| {
+            format!("process {pid} ({})", command.as_deref().unwrap_or("ended"))
+        };
         (!self.holders.is_empty()).then(|| Vec::from_iter(self.holders.iter().map(name)).join(", "))
     }
 }
@@ -198,7 +242,9 @@ impl fmt::Display for BlockReason {
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(self.time_ms.min(TIME_MS_MAX)));
+        let time = humantime::format_rfc3339_seconds(
+            UNIX_EPOCH + Duration::from_millis(self.time_ms.min(TIME_MS_MAX)),
+        );
         write!(f, "on node {} at {time}, {}", self.node, self.what())
     }
 }
@@ -215,19 +261,39 @@ mod tests {
             "files": [{ "inode": 7, "generation": null, "path": "/a" }], "barred": [{ "pid": 2, "session": 3, "command": "sh" }],
         });
         let loss: Loss = serde_json::from_value(old).unwrap();
-        assert_eq!((loss.of_locks, loss.files[0].held_by(), loss.blocked[0].reason), (false, None, BlockReason::UndoneChange));
+        assert_eq!(
+            (
+                loss.of_locks,
+                loss.files[0].held_by(),
+                loss.blocked[0].reason
+            ),
+            (false, None, BlockReason::UndoneChange)
+        );
     }
 
     #[test]
     fn lost_locks_name_files_and_holders() {
-        let holder = |pid| LockHolder { pid, command: (pid == 1).then(|| "flock".into()) };
-        let locks = [(7, 2), (9, 1), (7, 1), (7, 1), (7, 3), (7, 4)].map(|(inode, pid)| (inode, holder(pid)));
+        let holder = |pid| LockHolder {
+            pid,
+            command: (pid == 1).then(|| "flock".into()),
+        };
+        let locks = [(7, 2), (9, 1), (7, 1), (7, 1), (7, 3), (7, 4)]
+            .map(|(inode, pid)| (inode, holder(pid)));
         let loss = Loss::of_locks(1, Cause::CutOff, "data", locks.into());
-        assert_eq!(loss.what(), "programs have lost their locks on 2 file(s) of file system data: the node was cut off");
-        assert_eq!(loss.files[0].held_by().unwrap(), "process 1 (flock), process 2 (ended), process 3 (ended)");
-        // An older daemon returns the mark without the keys that it does not know. That must not replace the mark.
+        assert_eq!(
+            loss.what(),
+            "programs have lost their locks on 2 file(s) of file system data: the node was cut off"
+        );
+        assert_eq!(
+            loss.files[0].held_by().unwrap(),
+            "process 1 (flock), process 2 (ended), process 3 (ended)"
+        );
+        // An older daemon returns the mark without the keys that it does not know. That must not
+        // replace the mark.
         let mut older = json!(loss);
         older.as_object_mut().unwrap().remove("of_locks");
-        assert!(older["cause"] == "cut_off" && serde_json::from_value::<Loss>(older).unwrap() < loss);
+        assert!(
+            older["cause"] == "cut_off" && serde_json::from_value::<Loss>(older).unwrap() < loss
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The reports for commands and pages. They are data and pure functions, and know nothing of a running node.
+//! The reports for commands and pages. They are data and pure functions, and know nothing of a
+//! running node.
 
 pub mod answer;
 pub mod check;

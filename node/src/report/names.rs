@@ -1,7 +1,7 @@
 //! Makes the names that users have chosen safe to print.
 
-/// Makes a path printable, since it may hold any byte. Unprintable ones are escaped, so that no file name can look like another
-/// event.
+/// Makes a path printable, since it may hold any byte. Unprintable ones are escaped, so that no
+/// file name can look like another event.
 pub fn show_path(path: &[u8]) -> String {
     format!("/{}", show_name(path))
 }
@@ -11,7 +11,11 @@ pub fn show_name(name: &[u8]) -> String {
     let mut shown = String::new();
     for chunk in name.utf8_chunks() {
         for c in chunk.valid().chars() {
-            if c.is_control() || c == '\\' { shown.extend(c.escape_default()) } else { shown.push(c) }
+            if c.is_control() || c == '\\' {
+                shown.extend(c.escape_default())
+            } else {
+                shown.push(c)
+            }
         }
         shown.extend(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")));
     }

@@ -90,10 +90,17 @@ pub struct QuotaStatus {
 }
 
 impl QuotaStatus {
-    /// The use of space and of files, each as a part of its limit. The limit for every user or group has no use of its own.
+    /// The use of space and of files, each as a part of its limit. The limit for every user or
+    /// group has no use of its own.
     pub fn fullness(&self) -> [Option<f64>; 2] {
         let has_use = !matches!(self.subject, Subject::User(None) | Subject::Group(None));
-        let part = |(used, limit): (u64, Option<u64>)| Some(used as f64 / limit.filter(|_| has_use)?.max(1) as f64);
-        [(self.used_bytes, self.limit_bytes), (self.files, self.limit_files)].map(part)
+        let part = |(used, limit): (u64, Option<u64>)| {
+            Some(used as f64 / limit.filter(|_| has_use)?.max(1) as f64)
+        };
+        [
+            (self.used_bytes, self.limit_bytes),
+            (self.files, self.limit_files),
+        ]
+        .map(part)
     }
 }

@@ -8,7 +8,8 @@ use cluster::ids::hex;
 use serde::{Deserialize, Serialize};
 
 /// The answer of a promoted file system to its old source.
-pub const PROMOTED: &str = "it was promoted, so it refuses its old source; 'pulsar replicate reverse' there turns the direction";
+pub const PROMOTED: &str = "it was promoted, so it refuses its old source; 'pulsar replicate \
+                            reverse' there turns the direction";
 /// A copy is late if it has missed this many runs.
 const INTERVALS_MAX: u64 = 3;
 
@@ -31,7 +32,13 @@ pub enum ReplicaState {
 
 impl ReplicaState {
     /// All states.
-    pub const ALL: [ReplicaState; 5] = [Self::New, Self::Whole, Self::Degraded, Self::Late, Self::Failing];
+    pub const ALL: [ReplicaState; 5] = [
+        Self::New,
+        Self::Whole,
+        Self::Degraded,
+        Self::Late,
+        Self::Failing,
+    ];
 
     /// Its word in all reports.
     #[must_use]
@@ -73,28 +80,51 @@ impl Health {
     /// Judges the copy at a target.
     #[must_use]
     pub fn of(snapshots: &Snapshots, target: &str, replica: &Replica, now: u64) -> Health {
-        let lacks = snapshots.sites.lacks.get(target).copied().unwrap_or_default();
+        let lacks = snapshots
+            .sites
+            .lacks
+            .get(target)
+            .copied()
+            .unwrap_or_default();
         let state = match replica {
             _ if replica.failure.stopped_by.is_some() => ReplicaState::Failing,
-            _ if lag(replica, now) > replica.every.saturating_mul(INTERVALS_MAX) => ReplicaState::Late,
+            _ if lag(replica, now) > replica.every.saturating_mul(INTERVALS_MAX) => {
+                ReplicaState::Late
+            }
             _ if replica.failure.has_gaps || lacks != Lacks::default() => ReplicaState::Degraded,
             Replica { last: None, .. } => ReplicaState::New,
             _ => ReplicaState::Whole,
         };
-        Health { state, lacks, lacks_uncounted: replica.failure.has_gaps && lacks == Lacks::default() }
+        Health {
+            state,
+            lacks,
+            lacks_uncounted: replica.failure.has_gaps && lacks == Lacks::default(),
+        }
     }
 
     /// Says what the copy lacks.
     #[must_use]
     pub fn lacking(&self) -> Option<String> {
-        let Lacks { files, owners, attributes, differences } = self.lacks;
-        let parts =
-            [(files, ""), (owners, "the owners of "), (attributes, "attributes of "), (differences, "the true state of ")];
+        let Lacks {
+            files,
+            owners,
+            attributes,
+            differences,
+        } = self.lacks;
+        let parts = [
+            (files, ""),
+            (owners, "the owners of "),
+            (attributes, "attributes of "),
+            (differences, "the true state of "),
+        ];
         let parts = parts.iter().filter(|(count, _)| *count > 0);
-        let parts =
-            Vec::from_iter(parts.map(|(count, what)| format!("{what}{count} file{}", if *count == 1 { "" } else { "s" })));
+        let parts = Vec::from_iter(parts.map(|(count, what)| {
+            format!("{what}{count} file{}", if *count == 1 { "" } else { "s" })
+        }));
         match parts.is_empty() {
-            true => self.lacks_uncounted.then(|| "it lacks files that the target has refused".into()),
+            true => self
+                .lacks_uncounted
+                .then(|| "it lacks files that the target has refused".into()),
             false => Some(format!("it lacks {}", parts.join(", "))),
         }
     }
@@ -117,14 +147,19 @@ pub struct RoleStatus {
 #[must_use]
 pub fn describe_role(role: Role, received_s: Option<u64>) -> String {
     match (role, received_s) {
-        (Role::Replica, Some(age)) => format!("a read-only replica, last received {} ago", duration(age)),
+        (Role::Replica, Some(age)) => {
+            format!("a read-only replica, last received {} ago", duration(age))
+        }
         (Role::Replica, None) => "a read-only replica that has received nothing yet".into(),
-        (Role::Promoting, _) => "a read-only replica whose promotion has not ended; repeat 'pulsar replicate promote'".into(),
+        (Role::Promoting, _) => "a read-only replica whose promotion has not ended; repeat \
+                                 'pulsar replicate promote'"
+            .into(),
         (Role::Promoted, _) => "promoted, so it refuses its old source".into(),
     }
 }
 
-/// The facts about a target that decide whether a replication can begin. The daemon of another site reads them.
+/// The facts about a target that decide whether a replication can begin. The daemon of another site
+/// reads them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PlaceReport {
@@ -167,8 +202,14 @@ impl SiteReport {
             uuid: hex(uuid),
             role: all.sites.role,
             in_this_role: all.in_this_role().map(identity).collect(),
-            sent: all.shown().filter(|snapshot| all.holder(snapshot).is_some()).map(identity).collect(),
-            has_received_in_this_role: all.last_whole().is_some_and(|whole| whole.number > all.sites.since),
+            sent: all
+                .shown()
+                .filter(|snapshot| all.holder(snapshot).is_some())
+                .map(identity)
+                .collect(),
+            has_received_in_this_role: all
+                .last_whole()
+                .is_some_and(|whole| whole.number > all.sites.since),
         }
     }
 }
@@ -181,15 +222,37 @@ mod tests {
 
     #[test]
     fn the_worst_state_counts() {
-        let (mut all, mut replica) = (Snapshots::default(), Replica { every: 60, added: 1000, ..Replica::default() });
-        let states = |all: &Snapshots, replica: &Replica| [1180, 1181].map(|now| Health::of(all, "b2", replica, now).state);
+        let (mut all, mut replica) = (
+            Snapshots::default(),
+            Replica {
+                every: 60,
+                added: 1000,
+                ..Replica::default()
+            },
+        );
+        let states = |all: &Snapshots, replica: &Replica| {
+            [1180, 1181].map(|now| Health::of(all, "b2", replica, now).state)
+        };
         assert_eq!(states(&all, &replica), [New, Late]);
-        replica.last = Some(Run { as_of: 1000, ..Run::default() });
+        replica.last = Some(Run {
+            as_of: 1000,
+            ..Run::default()
+        });
         assert_eq!(states(&all, &replica), [Whole, Late]);
-        all.sites.lacks.insert("b2".into(), Lacks { files: 1, owners: 20, ..Lacks::default() });
+        all.sites.lacks.insert(
+            "b2".into(),
+            Lacks {
+                files: 1,
+                owners: 20,
+                ..Lacks::default()
+            },
+        );
         assert_eq!(states(&all, &replica), [Degraded, Late]);
         replica.failure.stopped_by = Some("no route".into());
         assert_eq!(states(&all, &replica), [Failing, Failing]);
-        assert_eq!(Health::of(&all, "b2", &replica, 0).lacking().unwrap(), "it lacks 1 file, the owners of 20 files");
+        assert_eq!(
+            Health::of(&all, "b2", &replica, 0).lacking().unwrap(),
+            "it lacks 1 file, the owners of 20 files"
+        );
     }
 }

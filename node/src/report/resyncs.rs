@@ -1,5 +1,5 @@
-//! Turns the reports about resyncs into progress for each copy, and a few events for each disk. The mirror layer reports each
-//! copy, in each epoch anew.
+//! Turns the reports about resyncs into progress for each copy, and a few events for each disk. The
+//! mirror layer reports each copy, in each epoch anew.
 
 use super::events::{Kind, News};
 use super::size::human;
@@ -24,7 +24,12 @@ struct Run {
 
 impl Resyncs {
     /// Records a report, and returns an event if one is due.
-    pub(crate) fn add(&mut self, report: &MirrorEvent, config: &Config, now: Instant) -> Option<News> {
+    pub(crate) fn add(
+        &mut self,
+        report: &MirrorEvent,
+        config: &Config,
+        now: Instant,
+    ) -> Option<News> {
         let size = |blocks| human(blocks * BLOCK_SIZE as u64);
         match *report {
             MirrorEvent::ResyncStarted { mirror, disk, .. } => {
@@ -32,39 +37,66 @@ impl Resyncs {
                 None
             }
             MirrorEvent::ResyncProgress { disk, progress, .. } => {
-                let run = self.0.get_mut(&disk).filter(|run| now.since(run.told) >= TELL_EVERY)?;
+                let run = self
+                    .0
+                    .get_mut(&disk)
+                    .filter(|run| now.since(run.told) >= TELL_EVERY)?;
                 run.told = now;
                 let (left, copied) = (run.left.len(), size(run.copied + progress.copied));
-                let text = format!("disk {disk} is catching up: {copied} copied; copies left: {left}");
+                let text =
+                    format!("disk {disk} is catching up: {copied} copied; copies left: {left}");
                 Some((Kind::CopySyncing, false, text))
             }
-            MirrorEvent::ResyncFinished { mirror, disk, copied } => {
+            MirrorEvent::ResyncFinished {
+                mirror,
+                disk,
+                copied,
+            } => {
                 let run = self.run(disk, now);
                 run.copied += copied;
                 // A copy that has left the disk never finishes.
-                run.left.retain(|other| *other != mirror && is_behind(config, *other, disk));
+                run.left
+                    .retain(|other| *other != mirror && is_behind(config, *other, disk));
                 if !run.left.is_empty() {
                     return None;
                 }
                 let copied = size(self.0.remove(&disk)?.copied);
-                Some((Kind::CopyInSync, false, format!("disk {disk} is up to date; {copied} were copied")))
+                Some((
+                    Kind::CopyInSync,
+                    false,
+                    format!("disk {disk} is up to date; {copied} were copied"),
+                ))
             }
             _ => None,
         }
     }
 
     fn run(&mut self, disk: DiskId, now: Instant) -> &mut Run {
-        self.0.entry(disk).or_insert(Run { left: VecSet::new(), copied: 0, told: now })
+        self.0.entry(disk).or_insert(Run {
+            left: VecSet::new(),
+            copied: 0,
+            told: now,
+        })
     }
 }
 
 fn is_behind(config: &Config, mirror: MirrorId, disk: DiskId) -> bool {
-    config.mirrors.get(&mirror).is_some_and(|m| m.members.iter().any(|c| c.disk == disk && c.state != MemberState::InSync))
+    config.mirrors.get(&mirror).is_some_and(|m| {
+        m.members
+            .iter()
+            .any(|c| c.disk == disk && c.state != MemberState::InSync)
+    })
 }
 
 /// The progress of one copy, as the status shows it.
 pub(crate) fn progress_of(mirror: u32, disk: u32, progress: &ResyncProgress) -> Resync {
-    let ResyncProgress { scanned, blocks, found, copied, rate } = *progress;
+    let ResyncProgress {
+        scanned,
+        blocks,
+        found,
+        copied,
+        rate,
+    } = *progress;
     let (left, certain) = (blocks.saturating_sub(scanned), found.saturating_sub(copied));
     // This assumes that the rest differs as often as the scanned blocks did.
     let likely = (left.saturating_mul(copied.min(scanned)) / scanned.max(1)).max(certain);
@@ -76,7 +108,9 @@ pub(crate) fn progress_of(mirror: u32, disk: u32, progress: &ResyncProgress) -> 
         done_bytes: bytes(copied),
         scanned_bytes: bytes(scanned),
         rate_bytes_s: bytes(rate),
-        eta_s: certain.checked_div(rate).zip((2 * likely).checked_div(rate)),
+        eta_s: certain
+            .checked_div(rate)
+            .zip((2 * likely).checked_div(rate)),
     }
 }
 
@@ -86,8 +120,23 @@ mod tests {
 
     #[test]
     fn new_differences_do_not_raise_the_rest() {
-        let at = |found| progress_of(1, 1, &ResyncProgress { scanned: 100, blocks: 1000, found, copied: 100, rate: 10 });
-        assert_eq!([at(100).left_bytes, at(200).left_bytes], [900 * BLOCK_SIZE as u64; 2]);
+        let at = |found| {
+            progress_of(
+                1,
+                1,
+                &ResyncProgress {
+                    scanned: 100,
+                    blocks: 1000,
+                    found,
+                    copied: 100,
+                    rate: 10,
+                },
+            )
+        };
+        assert_eq!(
+            [at(100).left_bytes, at(200).left_bytes],
+            [900 * BLOCK_SIZE as u64; 2]
+        );
         assert_eq!(at(200).eta_s, Some((10, 180)));
     }
 }

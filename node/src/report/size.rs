@@ -18,7 +18,9 @@ impl Size {
     /// If they are so few that the user has probably forgotten the unit.
     pub fn of_storage(self) -> Result<u64, String> {
         match self.0 {
-            bytes @ ..Self::LEAST => Err(format!("{bytes} bytes is too small a size; add a unit, as in 200M or 8G")),
+            bytes @ ..Self::LEAST => Err(format!(
+                "{bytes} bytes is too small a size; add a unit, as in 200M or 8G"
+            )),
             bytes => Ok(bytes),
         }
     }
@@ -30,7 +32,10 @@ impl FromStr for Size {
     fn from_str(text: &str) -> Result<Size, String> {
         let bad = || format!("'{text}' is not a size; write 512M, 8G, 1.5T or a number of bytes");
         let upper = text.trim().to_ascii_uppercase();
-        let body = ["IB", "I", "B"].into_iter().find_map(|end| upper.strip_suffix(end)).unwrap_or(&upper);
+        let body = ["IB", "I", "B"]
+            .into_iter()
+            .find_map(|end| upper.strip_suffix(end))
+            .unwrap_or(&upper);
         let (number, shift) = match UNITS.iter().find(|(unit, _)| body.ends_with(unit)) {
             Some((unit, shift)) => (body[..body.len() - unit.len()].trim_end(), *shift),
             None => (body.trim_end(), 0),
@@ -53,7 +58,11 @@ pub fn human(bytes: u64) -> String {
         let one = 1u64 << shift;
         if bytes >= one {
             let n = bytes as f64 / one as f64;
-            return if n >= 100.0 { format!("{n:.0} {unit}iB") } else { format!("{n:.1} {unit}iB") };
+            return if n >= 100.0 {
+                format!("{n:.0} {unit}iB")
+            } else {
+                format!("{n:.1} {unit}iB")
+            };
         }
     }
     format!("{bytes} B")
@@ -79,12 +88,19 @@ mod tests {
         assert_eq!("8GiB".parse(), Ok(Size(8 << 30)));
         assert_eq!("10Gi".parse(), Ok(Size(10 << 30)));
         assert_eq!("1.5m".parse(), Ok(Size(3 << 19)));
-        assert_eq!(("5 GiB".parse(), " 5g ".parse(), "5 b".parse()), (Ok(Size(5 << 30)), Ok(Size(5 << 30)), Ok(Size(5))));
+        assert_eq!(
+            ("5 GiB".parse(), " 5g ".parse(), "5 b".parse()),
+            (Ok(Size(5 << 30)), Ok(Size(5 << 30)), Ok(Size(5)))
+        );
         assert_eq!("4096".parse(), Ok(Size(4096)));
         assert!("8X".parse::<Size>().is_err());
         assert!("-1G".parse::<Size>().is_err());
         assert!("99999999P".parse::<Size>().is_err());
-        assert!(Size(200).of_storage().is_err_and(|why| why.starts_with("200 bytes")));
+        assert!(
+            Size(200)
+                .of_storage()
+                .is_err_and(|why| why.starts_with("200 bytes"))
+        );
         assert_eq!(human(8 << 30), "8.0 GiB");
         assert_eq!(human(0), "0 B");
         assert_eq!(duration(7500), "2 h 5 min");

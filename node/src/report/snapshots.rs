@@ -12,7 +12,8 @@ pub enum SnapshotOrder {
     Create(Option<String>),
     /// List them.
     List {
-        /// Whether to find out what they hold. That reads each inode that has changed since the oldest.
+        /// Whether to find out what they hold. That reads each inode that has changed since the
+        /// oldest.
         with_space: bool,
     },
     /// Delete some, and free their blocks.
@@ -91,20 +92,32 @@ pub struct SnapshotStatus {
     /// The time at which the cluster deletes it unless somebody holds it, in seconds since 1970.
     #[serde(default)]
     pub expires: Option<u64>,
-    /// Whether it may be the last one that this site shares with another. It gets its date when both have a later one.
+    /// Whether it may be the last one that this site shares with another. It gets its date when
+    /// both have a later one.
     #[serde(default)]
     pub is_common: bool,
 }
 
 /// The names of some snapshots, for a message.
 pub(crate) fn names_of(snapshots: &Snapshots, numbers: &VecSet<SnapshotPoint>) -> String {
-    let chosen = snapshots.shown().filter(|snapshot| numbers.contains(&snapshot.number));
+    let chosen = snapshots
+        .shown()
+        .filter(|snapshot| numbers.contains(&snapshot.number));
     Vec::from_iter(chosen.map(|snapshot| &*snapshot.title.name)).join(", ")
 }
 
-/// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of them.
-pub(crate) fn select(snapshots: &Snapshots, names: &[String]) -> Result<VecSet<SnapshotPoint>, String> {
-    let find = |name: &str| snapshots.named(name).map(|found| found.number).ok_or_else(|| format!("has no snapshot {name:?}"));
+/// Finds the snapshots that names and ranges mean. A range includes its ends, and may lack one of
+/// them.
+pub(crate) fn select(
+    snapshots: &Snapshots,
+    names: &[String],
+) -> Result<VecSet<SnapshotPoint>, String> {
+    let find = |name: &str| {
+        snapshots
+            .named(name)
+            .map(|found| found.number)
+            .ok_or_else(|| format!("has no snapshot {name:?}"))
+    };
     let mut selected = VecSet::new();
     for name in names {
         let (first, last) = match name.rsplit_once("..").filter(|ends| *ends != ("", "")) {
@@ -114,9 +127,16 @@ pub(crate) fn select(snapshots: &Snapshots, names: &[String]) -> Result<VecSet<S
             Some((first, last)) => (find(first)?, find(last)?),
         };
         if first > last {
-            return Err(format!("has no snapshots in {name}, because the older one must come first"));
+            return Err(format!(
+                "has no snapshots in {name}, because the older one must come first"
+            ));
         }
-        selected.extend(snapshots.shown().map(|shown| shown.number).filter(|number| (first..=last).contains(number)));
+        selected.extend(
+            snapshots
+                .shown()
+                .map(|shown| shown.number)
+                .filter(|number| (first..=last).contains(number)),
+        );
     }
     Ok(selected)
 }
@@ -129,13 +149,32 @@ mod tests {
     #[test]
     fn ranges_include_their_ends() {
         let mut all = Snapshots::default();
-        ["a", "b", "c", "d"].into_iter().for_each(|name| _ = all.add(1, Title { name: name.into(), ..Title::default() }));
+        ["a", "b", "c", "d"].into_iter().for_each(|name| {
+            _ = all.add(
+                1,
+                Title {
+                    name: name.into(),
+                    ..Title::default()
+                },
+            )
+        });
         let numbers = |name: &str| {
-            select(&all, &[name.into()])
-                .ok()
-                .map(|snapshot_points| Vec::from_iter(snapshot_points.iter().map(|snapshot_point| snapshot_point.0)))
+            select(&all, &[name.into()]).ok().map(|snapshot_points| {
+                Vec::from_iter(
+                    snapshot_points
+                        .iter()
+                        .map(|snapshot_point| snapshot_point.0),
+                )
+            })
         };
-        assert_eq!(["b", "b..c", "..b", "c.."].map(numbers), [vec![2], vec![2, 3], vec![1, 2], vec![3, 4]].map(Some));
-        assert!(["..", "c..b", "x", "a..x", ""].into_iter().all(|bad| numbers(bad).is_none()));
+        assert_eq!(
+            ["b", "b..c", "..b", "c.."].map(numbers),
+            [vec![2], vec![2, 3], vec![1, 2], vec![3, 4]].map(Some)
+        );
+        assert!(
+            ["..", "c..b", "x", "a..x", ""]
+                .into_iter()
+                .all(|bad| numbers(bad).is_none())
+        );
     }
 }

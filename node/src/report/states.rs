@@ -30,7 +30,8 @@ pub enum CopyState {
     Stale,
 }
 
-/// The state of the collector, the scrubber or a check. Of the states of several nodes, the greatest one counts.
+/// The state of the collector, the scrubber or a check. Of the states of several nodes, the
+/// greatest one counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TaskState {
@@ -63,7 +64,8 @@ pub enum ServiceState {
     Stopped,
     /// It has failed, and has not been ready since.
     Failing,
-    /// It needs help: one of its processes cannot be killed, no node can continue from its checkpoint, or no replay of its log fits.
+    /// It needs help: one of its processes cannot be killed, no node can continue from its
+    /// checkpoint, or no replay of its log fits.
     Stuck,
     /// Its program has checkpoints, and has exited with code 0.
     Done,
@@ -105,9 +107,16 @@ mod tests {
             ["idle", "done", "incomplete", "stopped", "failed", "running"],
             ["current", "rebuilding", "absent"],
         ]);
-        let states: (Vec<DiskState>, Vec<CopyState>, Vec<TaskState>, Vec<Standing>) =
-            serde_json::from_value(words.clone()).unwrap();
+        let states: (
+            Vec<DiskState>,
+            Vec<CopyState>,
+            Vec<TaskState>,
+            Vec<Standing>,
+        ) = serde_json::from_value(words.clone()).unwrap();
         assert_eq!(serde_json::to_value(&states).unwrap(), words);
-        assert_eq!(format!("{:>3}|{:9}|", DiskState::Ok, TaskState::Running), " ok|running  |");
+        assert_eq!(
+            format!("{:>3}|{:9}|", DiskState::Ok, TaskState::Running),
+            " ok|running  |"
+        );
     }
 }

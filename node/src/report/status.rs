@@ -1,9 +1,9 @@
-//! The report of `pulsar status`. It is a pure function of the view and of a few live facts, so every state of the cluster can
-//! be tested. The command renders it.
+//! The report of `pulsar status`. It is a pure function of the view and of a few live facts, so
+//! every state of the cluster can be tested. The command renders it.
 //!
-//! The report first answers what matters: is the data safe, can a node be lost now, are writes accepted. Then come the
-//! problems, each with what to do. If the node is not in the majority, the report says so, and that the rest is the node's last
-//! known state.
+//! The report first answers what matters: is the data safe, can a node be lost now, are writes
+//! accepted. Then come the problems, each with what to do. If the node is not in the majority, the
+//! report says so, and that the rest is the node's last known state.
 
 mod agreement;
 mod answers;
@@ -32,7 +32,8 @@ use problems::problems;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The version of everything that is printed as JSON. It grows when a field changes its meaning or is removed.
+/// The version of everything that is printed as JSON. It grows when a field changes its meaning or
+/// is removed.
 pub const SCHEMA_VERSION: u32 = 1;
 
 /// Facts that the daemon adds to the view.
@@ -46,7 +47,8 @@ pub struct Facts {
     pub is_starting: bool,
     /// The node that leads the configuration, if this node knows.
     pub leader: Option<NodeId>,
-    /// The voter sets that currently need a majority. They lag the configuration slightly. Empty while they change.
+    /// The voter sets that currently need a majority. They lag the configuration slightly. Empty
+    /// while they change.
     pub quorums: Vec<Quorum>,
     /// Copies being brought up to date.
     pub resync: Vec<Resync>,
@@ -80,7 +82,8 @@ pub struct Facts {
     pub findings: VecMap<NodeId, cluster::node::Findings>,
     /// The program of each node that has answered.
     pub builds: VecMap<NodeId, Build>,
-    /// The nodes after whose loss the cluster could not make all copies again, if this node knows them.
+    /// The nodes after whose loss the cluster could not make all copies again, if this node knows
+    /// them.
     pub unhealable: Option<Vec<NodeId>>,
     /// Seconds since the daemon started.
     pub uptime_s: u64,
@@ -88,7 +91,8 @@ pub struct Facts {
     pub now_s: u64,
 }
 
-/// The program that a node runs. The fields are `None` if the node does not answer, or is older than version 1.0.
+/// The program that a node runs. The fields are `None` if the node does not answer, or is older
+/// than version 1.0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The version of Pulsar.
@@ -119,8 +123,18 @@ pub struct SpaceUse {
 }
 
 impl SpaceUse {
-    pub(crate) fn of(sld::Usage { blocks, free, free_away, .. }: sld::Usage) -> SpaceUse {
-        SpaceUse { size_bytes: blocks * BLOCK, used_bytes: blocks.saturating_sub(free + free_away) * BLOCK }
+    pub(crate) fn of(
+        sld::Usage {
+            blocks,
+            free,
+            free_away,
+            ..
+        }: sld::Usage,
+    ) -> SpaceUse {
+        SpaceUse {
+            size_bytes: blocks * BLOCK,
+            used_bytes: blocks.saturating_sub(free + free_away) * BLOCK,
+        }
     }
 
     /// Whether a schedule of snapshots pauses.
@@ -134,8 +148,14 @@ impl SpaceUse {
     }
 
     fn is_full(&self, has_floor: bool) -> bool {
-        let for_removals = if has_floor { sld::blocks::allocator::floor_of(self.size_bytes) } else { 0 };
-        self.size_bytes.saturating_sub(self.used_bytes + for_removals) < self.size_bytes / 100
+        let for_removals = if has_floor {
+            sld::blocks::allocator::floor_of(self.size_bytes)
+        } else {
+            0
+        };
+        self.size_bytes
+            .saturating_sub(self.used_bytes + for_removals)
+            < self.size_bytes / 100
     }
 }
 
@@ -236,7 +256,8 @@ pub struct NodeStatus {
     /// Whether `pulsar node standby` keeps the services off it.
     #[serde(default)]
     pub standby: bool,
-    /// The percentage of the reporting node's packets that it misses. `None` for the reporting node itself.
+    /// The percentage of the reporting node's packets that it misses. `None` for the reporting node
+    /// itself.
     #[serde(default)]
     pub loss_percent: Option<u8>,
     /// Its version and its commit.
@@ -343,10 +364,12 @@ pub struct Status {
     pub can_lose_node: Answer,
     /// Answers whether the cluster accepts writes.
     pub writes_accepted: Answer,
-    /// Could the cluster make all copies again after the loss of any node? This is advice, and never makes the report worse.
+    /// Could the cluster make all copies again after the loss of any node? This is advice, and
+    /// never makes the report worse.
     #[serde(default)]
     pub can_heal_node: Option<Answer>,
-    /// Can a rack be lost now? There is one answer for each key by which a file system spreads its copies.
+    /// Can a rack be lost now? There is one answer for each key by which a file system spreads its
+    /// copies.
     #[serde(default)]
     pub can_lose_domain: BTreeMap<String, Answer>,
     /// The problems, worst first.
@@ -403,9 +426,13 @@ pub struct Status {
 impl Status {
     /// The worst of the answers and the problems.
     pub fn worst(&self) -> Level {
-        let answers =
-            [&self.data_safe, &self.can_lose_node, &self.writes_accepted].into_iter().chain(self.can_lose_domain.values());
-        answers.map(|answer| answer.level).chain(self.problems.iter().map(|problem| problem.level)).fold(Level::Ok, Level::max)
+        let answers = [&self.data_safe, &self.can_lose_node, &self.writes_accepted]
+            .into_iter()
+            .chain(self.can_lose_domain.values());
+        answers
+            .map(|answer| answer.level)
+            .chain(self.problems.iter().map(|problem| problem.level))
+            .fold(Level::Ok, Level::max)
     }
 }
 
@@ -435,21 +462,34 @@ pub fn layer_name(layer: Layer) -> &'static str {
 
 /// The name of a node, or its id if the configuration does not have it.
 pub fn node_name(config: &Config, node: NodeId) -> String {
-    config.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
+    config
+        .nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), |n| n.name.clone())
 }
 
 /// Nodes with a reachable in-sync copy of a mirror.
 fn good_nodes(config: &Config, mirror: &MirrorInfo) -> VecSet<NodeId> {
-    let good = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
+    let good = mirror
+        .members
+        .iter()
+        .filter(|copy| copy.state == MemberState::InSync && config.serves(copy.disk));
     good.filter_map(|copy| config.node_of(copy.disk)).collect()
 }
 
 fn answer(level: Level, text: impl Into<String>) -> Answer {
-    Answer { level, text: text.into() }
+    Answer {
+        level,
+        text: text.into(),
+    }
 }
 
 fn list<T: std::fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
-    items.into_iter().map(|i| i.to_string()).collect::<Vec<_>>().join(", ")
+    items
+        .into_iter()
+        .map(|i| i.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Builds the report from the view and the daemon's facts.
@@ -457,24 +497,46 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
     let config = &*view.config;
     let current = view.member && facts.lease_valid;
     let up = config.up();
-    let voters: VecSet<NodeId> = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
-    let mirrors_that =
-        |is: &dyn Fn(&MirrorInfo) -> bool| Vec::from_iter(config.mirrors.iter().filter(|(_, m)| is(m)).map(|(id, _)| *id));
+    let voters: VecSet<NodeId> = config
+        .nodes
+        .iter()
+        .filter(|(_, n)| n.voter)
+        .map(|(id, _)| *id)
+        .collect();
+    let mirrors_that = |is: &dyn Fn(&MirrorInfo) -> bool| {
+        Vec::from_iter(
+            config
+                .mirrors
+                .iter()
+                .filter(|(_, m)| is(m))
+                .map(|(id, _)| *id),
+        )
+    };
     let lost = mirrors_that(&|mirror| good_nodes(config, mirror).is_empty());
-    let thin = mirrors_that(&|mirror| (1..wanted_copies(config, mirror)).contains(&good_nodes(config, mirror).len()));
-    let unhealable = facts.unhealable.as_ref().filter(|_| current && !config.mirrors.is_empty());
+    let thin = mirrors_that(&|mirror| {
+        (1..wanted_copies(config, mirror)).contains(&good_nodes(config, mirror).len())
+    });
+    let unhealable = facts
+        .unhealable
+        .as_ref()
+        .filter(|_| current && !config.mirrors.is_empty());
     let keys = config.placement.spreads.values().filter(|_| current);
 
     let mut status = Status {
         schema_version: SCHEMA_VERSION,
         cluster: config.name.clone(),
-        node: facts.name.clone().unwrap_or_else(|| node_name(config, view.me)),
+        node: facts
+            .name
+            .clone()
+            .unwrap_or_else(|| node_name(config, view.me)),
         current,
         data_safe: data_safe(config, &lost, &thin),
         can_lose_node: can_lose_node(config, &up, &facts.quorums, &voters, &lost),
         writes_accepted: writes_accepted(view, &lost, facts),
         can_heal_node: unhealable.map(|nodes| can_heal_node(config, nodes)),
-        can_lose_domain: keys.map(|key| (key.clone(), can_lose_domain(config, key, &facts.quorums))).collect(),
+        can_lose_domain: keys
+            .map(|key| (key.clone(), can_lose_domain(config, key, &facts.quorums)))
+            .collect(),
         problems: Vec::new(),
         epoch: config.epoch.0,
         recovered: view.recovered,
@@ -498,23 +560,47 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
         page: None,
     };
     status.raw_bytes = status.disks.iter().map(|d| d.size_bytes).sum();
-    status.raw_free_bytes = status.disks.iter().map(|d| d.size_bytes.saturating_sub(d.used_bytes)).sum();
+    status.raw_free_bytes = status
+        .disks
+        .iter()
+        .map(|d| d.size_bytes.saturating_sub(d.used_bytes))
+        .sum();
 
-    if let Some(fs) = facts.lost_block.and_then(|block| config.filesystems.get(&config.mirrors.get(&block.mirror)?.fs)) {
-        let what = format!("{} has blocks that are damaged on every copy within reach", fs.name);
-        let action = format!("'pulsar events' names the files; restore or remove them, and run 'pulsar fsck {}'", fs.name);
+    if let Some(fs) = facts.lost_block.and_then(|block| {
+        config
+            .filesystems
+            .get(&config.mirrors.get(&block.mirror)?.fs)
+    }) {
+        let what = format!(
+            "{} has blocks that are damaged on every copy within reach",
+            fs.name
+        );
+        let action = format!(
+            "'pulsar events' names the files; restore or remove them, and run 'pulsar fsck {}'",
+            fs.name
+        );
         if lost.is_empty() {
             status.data_safe = answer(Level::Bad, format!("not all of it: {what}"));
         }
-        status.problems.push(Problem { code: "blocks_lost".into(), level: Level::Bad, what, action });
+        status.problems.push(Problem {
+            code: "blocks_lost".into(),
+            level: Level::Bad,
+            what,
+            action,
+        });
     }
     if !current {
-        let lost_state = facts.findings.get(&view.me).and_then(|own| own.lost_state.as_ref());
+        let lost_state = facts
+            .findings
+            .get(&view.me)
+            .and_then(|own| own.lost_state.as_ref());
         outside::describe(&mut status, facts.is_starting, lost_state);
     }
     problems(view, facts, &lost, &mut status.problems);
     agreement::describe(&mut status, view, facts);
-    status.problems.extend(facts.losses.iter().map(lost::problem));
+    status
+        .problems
+        .extend(facts.losses.iter().map(lost::problem));
     blocked::report(&mut status, &facts.blocked);
     stalls::report(&mut status, &facts.stalls);
     snapshots::add_problems(config, facts, &mut status.problems);
@@ -525,7 +611,11 @@ pub fn assess(view: &View, facts: &Facts) -> Status {
 }
 
 fn wanted_copies(config: &Config, mirror: &MirrorInfo) -> usize {
-    config.filesystems.get(&mirror.fs).map_or(mirror.members.len(), |f| usize::from(f.copies)).max(1)
+    config
+        .filesystems
+        .get(&mirror.fs)
+        .map_or(mirror.members.len(), |f| usize::from(f.copies))
+        .max(1)
 }
 
 #[cfg(test)]
@@ -562,18 +652,49 @@ mod tests {
     #[test]
     fn status_warns_of_full_file_systems() {
         for (used_bytes, codes) in [(990, &[][..]), (991, &["fs_full"])] {
-            let space = [("data".into(), SpaceUse { size_bytes: 1000, used_bytes })].into();
+            let space = [(
+                "data".into(),
+                SpaceUse {
+                    size_bytes: 1000,
+                    used_bytes,
+                },
+            )]
+            .into();
             let s = assess(&view(three()), &Facts { space, ..facts() });
-            assert_eq!(s.problems.iter().map(|problem| &problem.code).collect::<Vec<_>>(), codes);
+            assert_eq!(
+                s.problems
+                    .iter()
+                    .map(|problem| &problem.code)
+                    .collect::<Vec<_>>(),
+                codes
+            );
         }
     }
 
     #[test]
     fn voters_with_lost_state_do_not_count() {
-        let rest = Quorum { nodes: [2, 3].map(NodeId).into(), lost: 1 };
-        let s = assess(&view(three()), &Facts { quorums: vec![rest], ..facts() });
-        assert_eq!(s.can_lose_node.text, "not n2, n3: the cluster would lose its majority of voters");
-        let s = assess(&view(three()), &Facts { quorums: Vec::new(), ..facts() });
+        let rest = Quorum {
+            nodes: [2, 3].map(NodeId).into(),
+            lost: 1,
+        };
+        let s = assess(
+            &view(three()),
+            &Facts {
+                quorums: vec![rest],
+                ..facts()
+            },
+        );
+        assert_eq!(
+            s.can_lose_node.text,
+            "not n2, n3: the cluster would lose its majority of voters"
+        );
+        let s = assess(
+            &view(three()),
+            &Facts {
+                quorums: Vec::new(),
+                ..facts()
+            },
+        );
         assert_eq!(s.can_lose_node.level, Level::Warning);
     }
 
@@ -584,8 +705,18 @@ mod tests {
         let s = assess(&view(config), &facts());
         assert_eq!(s.data_safe.level, Level::Warning);
         assert_eq!(s.can_lose_node.level, Level::Warning);
-        assert!(s.can_lose_node.text.starts_with("no"), "{}", s.can_lose_node.text);
-        assert!(s.can_lose_node.text.contains("voters and the only current copy"), "{}", s.can_lose_node.text);
+        assert!(
+            s.can_lose_node.text.starts_with("no"),
+            "{}",
+            s.can_lose_node.text
+        );
+        assert!(
+            s.can_lose_node
+                .text
+                .contains("voters and the only current copy"),
+            "{}",
+            s.can_lose_node.text
+        );
         assert_eq!(s.writes_accepted.level, Level::Ok);
         assert!(s.problems[0].what.contains("n2"));
     }
@@ -612,7 +743,10 @@ mod tests {
         let mut config = three();
         config.nodes.get_mut(&NodeId(2)).unwrap().up = false;
         let waiting = assess(&view(config.clone()), &facts()).writes_accepted;
-        assert!(waiting.level == Level::Warning && waiting.text.contains("copies on n2"), "{waiting:?}");
+        assert!(
+            waiting.level == Level::Warning && waiting.text.contains("copies on n2"),
+            "{waiting:?}"
+        );
         node_down(&mut config, 2);
         assert_eq!(assess(&view(config), &facts()).writes_accepted.text, "yes");
     }
@@ -621,19 +755,53 @@ mod tests {
     fn status_advises_on_a_failed_last_copy() {
         let mut config = three();
         config.disks.get_mut(&DiskId(1)).unwrap().health = DiskHealth::Failed;
-        for copy in config.mirrors.values_mut().flat_map(|m| &mut m.members).filter(|copy| copy.disk != DiskId(1)) {
-            copy.state = MemberState::Stale { since: cluster::Epoch(1) };
+        for copy in config
+            .mirrors
+            .values_mut()
+            .flat_map(|m| &mut m.members)
+            .filter(|copy| copy.disk != DiskId(1))
+        {
+            copy.state = MemberState::Stale {
+                since: cluster::Epoch(1),
+            };
         }
         let action = |config: &Config| {
             let problems = assess(&view(config.clone()), &facts()).problems;
-            assert_eq!(problems.iter().filter(|p| p.action.starts_with("repair d1 on")).count(), 1, "{problems:?}");
-            problems.into_iter().find(|p| p.code == "no_current_copy").map(|p| p.action).unwrap_or_default()
+            assert_eq!(
+                problems
+                    .iter()
+                    .filter(|p| p.action.starts_with("repair d1 on"))
+                    .count(),
+                1,
+                "{problems:?}"
+            );
+            problems
+                .into_iter()
+                .find(|p| p.code == "no_current_copy")
+                .map(|p| p.action)
+                .unwrap_or_default()
         };
-        assert!(action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"), "{}", action(&config));
-        let full = Facts { no_space: vec![(NodeId(1), "disk d1".into(), "full".into())], ..facts() };
-        assert!(assess(&view(config.clone()), &full).problems.iter().all(|p| !p.action.contains("--accept-loss")));
+        assert!(
+            action(&config).ends_with("run 'pulsar node remove n1 --accept-loss' on another node"),
+            "{}",
+            action(&config)
+        );
+        let full = Facts {
+            no_space: vec![(NodeId(1), "disk d1".into(), "full".into())],
+            ..facts()
+        };
+        assert!(
+            assess(&view(config.clone()), &full)
+                .problems
+                .iter()
+                .all(|p| !p.action.contains("--accept-loss"))
+        );
         config.filesystems.values_mut().for_each(|fs| fs.copies = 1);
-        assert!(action(&config).contains("run 'pulsar fs delete"), "{}", action(&config));
+        assert!(
+            action(&config).contains("run 'pulsar fs delete"),
+            "{}",
+            action(&config)
+        );
     }
 
     #[test]
@@ -645,9 +813,16 @@ mod tests {
         config.nodes.remove(&NodeId(3));
         config.disks.remove(&DiskId(3));
         let codes = |config: &Config| -> Vec<String> {
-            assess(&view(config.clone()), &facts()).problems.into_iter().map(|problem| problem.code).collect()
+            assess(&view(config.clone()), &facts())
+                .problems
+                .into_iter()
+                .map(|problem| problem.code)
+                .collect()
         };
-        assert!(!codes(&config).iter().any(|code| code == "copies_lacking"), "n1 and n2 have room");
+        assert!(
+            !codes(&config).iter().any(|code| code == "copies_lacking"),
+            "n1 and n2 have room"
+        );
         config.disks.get_mut(&DiskId(1)).unwrap().blocks = 1 << 18;
         config.disks.get_mut(&DiskId(2)).unwrap().leaving = true;
         assert!(codes(&config).iter().any(|code| code == "copies_lacking"));
@@ -657,31 +832,67 @@ mod tests {
     fn status_says_which_racks_can_be_lost() {
         let said = |racks: &str| {
             let mut config = three();
-            config.placement.spreads.insert(cluster::FsId(1), "rack".into());
-            config.placement.labels =
-                (1..).map(NodeId).zip(racks.chars().map(|rack| [("rack".into(), rack.into())].into())).collect();
+            config
+                .placement
+                .spreads
+                .insert(cluster::FsId(1), "rack".into());
+            config.placement.labels = (1..)
+                .map(NodeId)
+                .zip(
+                    racks
+                        .chars()
+                        .map(|rack| [("rack".into(), rack.into())].into()),
+                )
+                .collect();
             let status = assess(&view(config), &facts());
             (status.worst(), status.can_lose_domain["rack"].text.clone())
         };
         assert_eq!(said("abc"), (Level::Ok, "yes, any one".into()));
-        let both = "not a: the cluster would lose its majority of voters and the only current copy of some data";
-        assert_eq!(said("aab"), (Level::Warning, format!("{both}; add a node in a third rack")));
+        let both = "not a: the cluster would lose its majority of voters and the only current \
+                    copy of some data";
+        assert_eq!(
+            said("aab"),
+            (
+                Level::Warning,
+                format!("{both}; add a node in a third rack")
+            )
+        );
         assert!(said("ab").1.starts_with("unknown: n3 must get a label"));
     }
 
     #[test]
     fn full_disks_that_left_stop_nothing() {
-        let (mut config, facts) = (three(), Facts { no_space: vec![(NodeId(2), "disk d2".into(), "full".into())], ..facts() });
+        let (mut config, facts) = (
+            three(),
+            Facts {
+                no_space: vec![(NodeId(2), "disk d2".into(), "full".into())],
+                ..facts()
+            },
+        );
         assert_eq!(assess(&view(config.clone()), &facts).worst(), Level::Bad);
-        config.apply(&cluster::Command::DiskMissing { disk: cluster::DiskId(2) });
+        config.apply(&cluster::Command::DiskMissing {
+            disk: cluster::DiskId(2),
+        });
         let status = assess(&view(config), &facts);
-        assert_eq!((status.worst(), &*status.writes_accepted.text), (Level::Warning, "yes"));
+        assert_eq!(
+            (status.worst(), &*status.writes_accepted.text),
+            (Level::Warning, "yes")
+        );
     }
 
     #[test]
     fn too_little_space_is_only_advice() {
-        let status = assess(&view(three()), &Facts { unhealable: Some(vec![NodeId(2)]), ..facts() });
-        assert!(status.worst() == Level::Ok && status.can_heal_node.unwrap().text.starts_with("not n2:"));
+        let status = assess(
+            &view(three()),
+            &Facts {
+                unhealable: Some(vec![NodeId(2)]),
+                ..facts()
+            },
+        );
+        assert!(
+            status.worst() == Level::Ok
+                && status.can_heal_node.unwrap().text.starts_with("not n2:")
+        );
     }
 
     #[test]
@@ -697,7 +908,10 @@ mod tests {
         let mut v = view(three());
         v.recovered = Layer::Cluster;
         let s = assess(&v, &facts());
-        assert_eq!(s.writes_accepted.text, "in a moment: epoch 7 is recovering (done so far: cluster)");
+        assert_eq!(
+            s.writes_accepted.text,
+            "in a moment: epoch 7 is recovering (done so far: cluster)"
+        );
     }
 
     #[test]

@@ -21,7 +21,8 @@ pub enum TenancyOrder {
         /// The process with which it ends. Without one it lasts until the next boot.
         pid: Option<u32>,
     },
-    /// End the fence of a regained one. The caller must have ended the programs that ran before it was regained.
+    /// End the fence of a regained one. The caller must have ended the programs that ran before it
+    /// was regained.
     Lift {
         /// The directory's inode.
         dir: u64,
@@ -37,7 +38,8 @@ pub enum TenancyOrder {
     },
     /// Report those of all nodes.
     List,
-    /// Take one of no directory. It keeps nobody out and has no fence, but each later tenant sees it. Its inode number is 0.
+    /// Take one of no directory. It keeps nobody out and has no fence, but each later tenant sees
+    /// it. Its inode number is 0.
     Announce {
         /// The text for those tenants.
         user: String,
@@ -87,7 +89,8 @@ pub struct Broken {
     pub more: bool,
     /// The running processes that have lost data or locks.
     pub programs: Vec<BrokenProgram>,
-    /// The control groups that have got a refusal for such a reason within the last minute. The process may have ended.
+    /// The control groups that have got a refusal for such a reason within the last minute. The
+    /// process may have ended.
     pub refused_groups: Vec<RefusedGroup>,
     /// The tenancies with a fence, each with its file system.
     pub tenancies: Vec<(String, TenancyStatus)>,

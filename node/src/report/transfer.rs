@@ -97,7 +97,10 @@ pub struct SnapshotId {
 
 impl From<&Version> for SnapshotId {
     fn from(version: &Version) -> Self {
-        SnapshotId { name: version.name.clone(), uuid: hex(&version.uuid) }
+        SnapshotId {
+            name: version.name.clone(),
+            uuid: hex(&version.uuid),
+        }
     }
 }
 
@@ -127,7 +130,8 @@ pub struct TargetReport {
     /// Whether a stream in place was dropped, and has left it between two snapshots.
     #[serde(default)]
     pub is_torn: bool,
-    /// The snapshot with which a repair has compared it, if that is not the current one. The next stream must start there.
+    /// The snapshot with which a repair has compared it, if that is not the current one. The next
+    /// stream must start there.
     #[serde(default)]
     pub compared: Option<SnapshotId>,
     /// Its exclusions.
@@ -138,11 +142,13 @@ pub struct TargetReport {
     pub place: Option<super::replicas::PlaceReport>,
 }
 
-/// How a copy falls short of its snapshot. Each count covers the whole copy, and not only the last run.
+/// How a copy falls short of its snapshot. Each count covers the whole copy, and not only the last
+/// run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Flaws {
-    /// The files that the target has refused, or that the source cannot read. Each run tries them again.
+    /// The files that the target has refused, or that the source cannot read. Each run tries them
+    /// again.
     pub skipped: u64,
     /// The first few of them.
     pub first_skipped: Vec<FlawedFile>,
@@ -161,14 +167,24 @@ pub struct Flaws {
 impl Flaws {
     /// Whether the copy equals its snapshot, as far as anybody knows.
     pub fn is_whole(&self) -> bool {
-        [self.skipped, self.refused_owners, self.refused_attributes, self.differences] == [0; 4]
+        [
+            self.skipped,
+            self.refused_owners,
+            self.refused_attributes,
+            self.differences,
+        ] == [0; 4]
     }
 }
 
 impl std::fmt::Display for FlawedFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // Another machine has written both.
-        write!(f, "{}: {}", self.path.replace(char::is_control, "?"), self.reason.replace(char::is_control, "?"))
+        write!(
+            f,
+            "{}: {}",
+            self.path.replace(char::is_control, "?"),
+            self.reason.replace(char::is_control, "?")
+        )
     }
 }
 

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 /// The file system of all volumes that name no other one.
 pub const FS_NAME: &str = "pulsar.volumes";
-/// The settings with this prefix name the other file systems that have volumes. Each other setting enables a part of the driver.
+/// The settings with this prefix name the other file systems that have volumes. Each other setting
+/// enables a part of the driver.
 pub const FS_KEY: &str = "filesystem.";
 
 /// The directory of a file system that holds its volumes.
@@ -18,12 +19,16 @@ const NAMED_MAX: usize = 5;
 /// Whether a volume can have this name.
 pub(crate) fn is_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.bytes().all(|own| own.is_ascii_alphanumeric() || b"._-".contains(&own))
+        && name
+            .bytes()
+            .all(|own| own.is_ascii_alphanumeric() || b"._-".contains(&own))
 }
 
 /// The volume whose files have this path.
 pub fn name_in(path: &str) -> Option<&str> {
-    path.strip_prefix(TOP)?.strip_suffix("/data").filter(|name| is_name(name))
+    path.strip_prefix(TOP)?
+        .strip_suffix("/data")
+        .filter(|name| is_name(name))
 }
 
 /// A value that no log and no error may show. The setting for Kubernetes has a token.
@@ -129,7 +134,13 @@ pub struct VolumeStatus {
 /// Names the first volumes that have a problem. Returns `None` if there is none.
 fn named(volumes: &[VolumeStatus], has_problem: fn(&VolumeStatus) -> bool) -> Option<String> {
     let mut all = volumes.iter().filter(|volume| has_problem(volume));
-    let name = |own: &VolumeStatus| if own.fs == FS_NAME { own.name.clone() } else { format!("{}:{}", own.fs, own.name) };
+    let name = |own: &VolumeStatus| {
+        if own.fs == FS_NAME {
+            own.name.clone()
+        } else {
+            format!("{}:{}", own.fs, own.name)
+        }
+    };
     let first = Vec::from_iter(all.by_ref().take(NAMED_MAX).map(name)).join(", ");
     match all.count() {
         0 => Some(first).filter(|first| !first.is_empty()),
@@ -142,38 +153,93 @@ pub fn add_to(status: &mut Status, volumes: Vec<VolumeStatus>, drivers: Vec<Driv
     let mut problems = Vec::new();
     // A node that is down has a problem of its own.
     for DriverStatus { node, report, .. } in drivers.iter().filter(|driver| driver.is_up) {
-        let log = format!("on {node}, see 'journalctl -u pulsar-volumes', or volumes.log in the state directory");
-        let absent = report.absence.iter().map(|why| format!("the driver of the volumes does not run on {node}: {why}"));
-        let troubles = report.parts.iter().filter_map(|(name, part)| Some((name, part.trouble.as_ref()?)));
-        for what in absent.chain(troubles.map(|(name, why)| format!("the driver for {name} fails on {node}: {why}"))) {
-            problems.push(Problem { code: "driver_down".into(), level: Level::Warning, what, action: log.clone() });
+        let log = format!(
+            "on {node}, see 'journalctl -u pulsar-volumes', or volumes.log in the state directory"
+        );
+        let absent = report
+            .absence
+            .iter()
+            .map(|why| format!("the driver of the volumes does not run on {node}: {why}"));
+        let troubles = report
+            .parts
+            .iter()
+            .filter_map(|(name, part)| Some((name, part.trouble.as_ref()?)));
+        for what in absent.chain(
+            troubles.map(|(name, why)| format!("the driver for {name} fails on {node}: {why}")),
+        ) {
+            problems.push(Problem {
+                code: "driver_down".into(),
+                level: Level::Warning,
+                what,
+                action: log.clone(),
+            });
         }
-        for what in report.broken.iter().map(|what| format!("on {node}, {what}")) {
+        for what in report
+            .broken
+            .iter()
+            .map(|what| format!("on {node}, {what}"))
+        {
             let action = format!("stop or restart these containers on {node}");
-            problems.push(Problem { code: "volume_broken".into(), level: Level::Warning, what, action });
+            problems.push(Problem {
+                code: "volume_broken".into(),
+                level: Level::Warning,
+                what,
+                action,
+            });
         }
     }
-    for fs in status.filesystems.iter().filter(|fs| fs.used_bytes.is_some()) {
-        let sizes = volumes.iter().filter(|volume| volume.fs == fs.name).filter_map(|volume| volume.size_bytes);
-        if let Some(sum) = sizes.reduce(u64::saturating_add).filter(|sum| *sum > fs.size_bytes) {
+    for fs in status
+        .filesystems
+        .iter()
+        .filter(|fs| fs.used_bytes.is_some())
+    {
+        let sizes = volumes
+            .iter()
+            .filter(|volume| volume.fs == fs.name)
+            .filter_map(|volume| volume.size_bytes);
+        if let Some(sum) = sizes
+            .reduce(u64::saturating_add)
+            .filter(|sum| *sum > fs.size_bytes)
+        {
             let (name, sum, size) = (&fs.name, human(sum), human(fs.size_bytes));
-            let what = format!("the volumes of {name} may grow to {sum}, but it can hold only {size}");
-            let action = "add a disk before they fill, or lower a size with 'pulsar volume resize'".into();
-            problems.push(Problem { code: "volumes_too_large".into(), level: Level::Warning, what, action });
+            let what =
+                format!("the volumes of {name} may grow to {sum}, but it can hold only {size}");
+            let action =
+                "add a disk before they fill, or lower a size with 'pulsar volume resize'".into();
+            problems.push(Problem {
+                code: "volumes_too_large".into(),
+                level: Level::Warning,
+                what,
+                action,
+            });
         }
     }
     if let Some(names) = named(&volumes, |volume| volume.is_over_size) {
         let what = format!("these volumes are over their size, so no file there can grow: {names}");
         let action = "raise the size with 'pulsar volume resize', or remove files".into();
-        problems.push(Problem { code: "volume_over_size".into(), level: Level::Warning, what, action });
+        problems.push(Problem {
+            code: "volume_over_size".into(),
+            level: Level::Warning,
+            what,
+            action,
+        });
     }
     if let Some(names) = named(&volumes, |volume| volume.lacks_limit) {
         let what = format!("these volumes have a size, but no quota that enforces it: {names}");
-        let action = "start their containers, which sets it, or run the commands that 'pulsar volume list' prints".into();
-        problems.push(Problem { code: "volume_without_quota".into(), level: Level::Warning, what, action });
+        let action = "start their containers, which sets it, or run the commands that 'pulsar \
+                      volume list' prints"
+            .into();
+        problems.push(Problem {
+            code: "volume_without_quota".into(),
+            level: Level::Warning,
+            what,
+            action,
+        });
     }
     status.problems.extend(problems);
-    status.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
+    status
+        .problems
+        .sort_by_key(|problem| std::cmp::Reverse(problem.level));
     (status.volumes, status.drivers) = (volumes, drivers);
 }
 
@@ -186,34 +252,87 @@ mod tests {
     #[test]
     fn volumes_and_drivers_have_problems() {
         let codes = |sizes: [u64; 2], is_up, report| {
-            let space = [("data".into(), SpaceUse { size_bytes: 1000, used_bytes: 0 })].into();
+            let space = [(
+                "data".into(),
+                SpaceUse {
+                    size_bytes: 1000,
+                    used_bytes: 0,
+                },
+            )]
+            .into();
             let mut status = assess(&view(three()), &Facts { space, ..facts() });
-            let volumes = sizes.map(|size| VolumeStatus { fs: "data".into(), size_bytes: Some(size), ..VolumeStatus::default() });
-            add_to(&mut status, volumes.into(), vec![DriverStatus { node: "n2".into(), is_up, report }]);
+            let volumes = sizes.map(|size| VolumeStatus {
+                fs: "data".into(),
+                size_bytes: Some(size),
+                ..VolumeStatus::default()
+            });
+            add_to(
+                &mut status,
+                volumes.into(),
+                vec![DriverStatus {
+                    node: "n2".into(),
+                    is_up,
+                    report,
+                }],
+            );
             Vec::from_iter(status.problems.into_iter().map(|problem| problem.code))
         };
-        let bad = DriverReport { absence: Some("why".into()), broken: vec!["what".into()], ..DriverReport::default() };
+        let bad = DriverReport {
+            absence: Some("why".into()),
+            broken: vec!["what".into()],
+            ..DriverReport::default()
+        };
         assert!(codes([500, 500], false, bad.clone()).is_empty());
-        assert_eq!(codes([2, u64::MAX], true, bad), ["driver_down", "volume_broken", "volumes_too_large"]);
+        assert_eq!(
+            codes([2, u64::MAX], true, bad),
+            ["driver_down", "volume_broken", "volumes_too_large"]
+        );
     }
 
     #[test]
     fn volumes_beyond_their_limits_are_named() {
         let volume = |number: usize| {
-            let (fs, name) = (if number == 0 { "fast" } else { FS_NAME }.into(), format!("v{number}"));
-            VolumeStatus { fs, name, is_over_size: number == 0, lacks_limit: number > 1, ..VolumeStatus::default() }
+            let (fs, name) = (
+                if number == 0 { "fast" } else { FS_NAME }.into(),
+                format!("v{number}"),
+            );
+            VolumeStatus {
+                fs,
+                name,
+                is_over_size: number == 0,
+                lacks_limit: number > 1,
+                ..VolumeStatus::default()
+            }
         };
         let mut status = assess(&view(three()), &facts());
         add_to(&mut status, (0..9).map(volume).collect(), Vec::new());
-        let problems = Vec::from_iter(status.problems.iter().map(|own| (&*own.code, own.what.split_once(": ").unwrap().1)));
-        assert_eq!(problems, [("volume_over_size", "fast:v0"), ("volume_without_quota", "v2, v3, v4, v5, v6 and 2 more")]);
+        let problems = Vec::from_iter(
+            status
+                .problems
+                .iter()
+                .map(|own| (&*own.code, own.what.split_once(": ").unwrap().1)),
+        );
+        assert_eq!(
+            problems,
+            [
+                ("volume_over_size", "fast:v0"),
+                ("volume_without_quota", "v2, v3, v4, v5, v6 and 2 more")
+            ]
+        );
     }
 
     #[test]
     fn only_the_socket_gets_the_token() {
         let order: VolumeOrder = serde_json::from_str(r#"{"set":["kubernetes","TOKEN"]}"#).unwrap();
-        let answer: VolumeAnswer = serde_json::from_str(r#"{"settings":{"kubernetes":"TOKEN"}}"#).unwrap();
+        let answer: VolumeAnswer =
+            serde_json::from_str(r#"{"settings":{"kubernetes":"TOKEN"}}"#).unwrap();
         assert!(!format!("{order:?} {answer:?}").contains("TOKEN"));
-        assert_eq!(serde_json::to_string(&(order, answer)).unwrap().matches("TOKEN").count(), 2);
+        assert_eq!(
+            serde_json::to_string(&(order, answer))
+                .unwrap()
+                .matches("TOKEN")
+                .count(),
+            2
+        );
     }
 }

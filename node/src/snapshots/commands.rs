@@ -9,7 +9,8 @@ use crate::report::snapshots::{SnapshotList, SnapshotOrder, SnapshotStatus, name
 use crate::report::status::{BLOCK, SCHEMA_VERSION, node_name};
 use cluster::VecSet;
 use cluster::config::{
-    Expiry, Level, Life, Origin, RetentionCommand, Schedule, Snapshot, SnapshotCommand, SnapshotPoint, Snapshots, TimeOfDay, Work,
+    Expiry, Level, Life, Origin, RetentionCommand, Schedule, Snapshot, SnapshotCommand,
+    SnapshotPoint, Snapshots, TimeOfDay, Work,
 };
 use cluster::ids::hex;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use std::sync::Arc;
 const SCHEDULED_MAX: u32 = 200;
 
 fn find(fs: &str, all: &Snapshots, names: &[String]) -> Outcome<VecSet<SnapshotPoint>> {
-    select(all, names).map_err(|why| Failure::new(format!("{fs} {why}; see 'pulsar snapshot list {fs}'")))
+    select(all, names)
+        .map_err(|why| Failure::new(format!("{fs} {why}; see 'pulsar snapshot list {fs}'")))
 }
 
 fn word(work: Work) -> &'static str {
@@ -32,41 +34,92 @@ fn word(work: Work) -> &'static str {
 
 impl Node {
     /// Carries out an order for the snapshots of a file system.
-    pub async fn order_snapshots(self: &Arc<Self>, fs: &str, order: SnapshotOrder, answers: &Answers) -> Outcome<Answer> {
-        self.unless_out(fs, answers, Box::pin(self.follow_order(fs, order, answers))).await
+    pub async fn order_snapshots(
+        self: &Arc<Self>,
+        fs: &str,
+        order: SnapshotOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
+        self.unless_out(fs, answers, Box::pin(self.follow_order(fs, order, answers)))
+            .await
     }
 
-    async fn follow_order(self: &Arc<Self>, fs: &str, order: SnapshotOrder, answers: &Answers) -> Outcome<Answer> {
+    async fn follow_order(
+        self: &Arc<Self>,
+        fs: &str,
+        order: SnapshotOrder,
+        answers: &Answers,
+    ) -> Outcome<Answer> {
         match order {
             SnapshotOrder::Create(name) => {
                 let name = name.unwrap_or_else(|| name_at(self.wall_seconds()));
-                Ok(Answer::done(format!("{fs}@{}", self.take_snapshot(fs, name, Origin::Manual, None, None).await?.title.name)))
+                Ok(Answer::done(format!(
+                    "{fs}@{}",
+                    self.take_snapshot(fs, name, Origin::Manual, None, None)
+                        .await?
+                        .title
+                        .name
+                )))
             }
-            SnapshotOrder::List { with_space } => self.list_snapshots(fs, with_space, answers).await.map(Answer::Snapshots),
-            SnapshotOrder::Delete { names, dry_run } => self.delete_named(fs, &names, dry_run, answers).await.map(Answer::done),
+            SnapshotOrder::List { with_space } => self
+                .list_snapshots(fs, with_space, answers)
+                .await
+                .map(Answer::Snapshots),
+            SnapshotOrder::Delete { names, dry_run } => self
+                .delete_named(fs, &names, dry_run, answers)
+                .await
+                .map(Answer::done),
             SnapshotOrder::Schedule(None) => self.pause_schedule(fs).await.map(Answer::done),
-            SnapshotOrder::Schedule(Some(schedule)) => self.set_schedule(fs, schedule, None).await.map(Answer::done),
-            SnapshotOrder::ScheduleAt(schedule, at) => self.set_schedule(fs, schedule, Some(at)).await.map(Answer::done),
-            SnapshotOrder::Hold { names, tag } => self.hold_named(fs, &names, tag).await.map(Answer::done),
-            SnapshotOrder::Release { names, tag } => self.release_named(fs, &names, tag).await.map(Answer::done),
+            SnapshotOrder::Schedule(Some(schedule)) => self
+                .set_schedule(fs, schedule, None)
+                .await
+                .map(Answer::done),
+            SnapshotOrder::ScheduleAt(schedule, at) => self
+                .set_schedule(fs, schedule, Some(at))
+                .await
+                .map(Answer::done),
+            SnapshotOrder::Hold { names, tag } => {
+                self.hold_named(fs, &names, tag).await.map(Answer::done)
+            }
+            SnapshotOrder::Release { names, tag } => {
+                self.release_named(fs, &names, tag).await.map(Answer::done)
+            }
         }
     }
 
-    async fn list_snapshots(&self, name: &str, with_space: bool, answers: &Answers) -> Outcome<SnapshotList> {
+    async fn list_snapshots(
+        &self,
+        name: &str,
+        with_space: bool,
+        answers: &Answers,
+    ) -> Outcome<SnapshotList> {
         let (id, fs) = self.filesystem(name).await?;
         let config = self.config();
         let (all, retention) = (config.snapshots_of(id), config.retention_of(id));
-        let user = |(Life(node, _), work)| format!("{} on {}", word(work), node_name(&config, node));
-        let held = if with_space { Some(fs.held(&mut tell(answers)).await) } else { None };
-        let held = held.transpose().context(|| format!("cannot count the blocks of the snapshots of {name}; try --no-space"))?;
-        let frees = |numbers| held.as_ref().map(|held| held.freed_by(&numbers, all) * BLOCK);
+        let user =
+            |(Life(node, _), work)| format!("{} on {}", word(work), node_name(&config, node));
+        let held = if with_space {
+            Some(fs.held(&mut tell(answers)).await)
+        } else {
+            None
+        };
+        let held = held.transpose().context(|| {
+            format!("cannot count the blocks of the snapshots of {name}; try --no-space")
+        })?;
+        let frees = |numbers| {
+            held.as_ref()
+                .map(|held| held.freed_by(&numbers, all) * BLOCK)
+        };
         let status = |snapshot: &Snapshot| SnapshotStatus {
             name: snapshot.title.name.clone(),
             uuid: hex(&snapshot.title.uuid),
             taken: snapshot.title.taken,
             frees_bytes: frees([snapshot.number].into()),
             held_by: all.holder(snapshot).map(String::from),
-            holds: retention.tags_of(snapshot.number).map(String::from).collect(),
+            holds: retention
+                .tags_of(snapshot.number)
+                .map(String::from)
+                .collect(),
             used_by: VecSet::from_iter(retention.work_on(snapshot.number).map(user)).to_vec(),
             is_scheduled: snapshot.title.origin == Origin::Schedule,
             expires: config.expiry_of(id, snapshot),
@@ -77,44 +130,81 @@ impl Node {
             snapshots: all.shown().map(status).collect(),
             held_bytes: frees(all.shown().map(|snapshot| snapshot.number).collect()),
             is_freeing: all.unswept.is_some(),
-            is_freeing_unasked: all.unswept.is_some() && config.level >= Level::HOLDS && !retention.owes_space,
+            is_freeing_unasked: all.unswept.is_some()
+                && config.level >= Level::HOLDS
+                && !retention.owes_space,
             schedule: all.schedule,
             paused_schedule: retention.paused,
             at: retention.at.clone(),
         })
     }
 
-    async fn delete_named(&self, name: &str, names: &[String], dry_run: bool, answers: &Answers) -> Outcome<String> {
+    async fn delete_named(
+        &self,
+        name: &str,
+        names: &[String],
+        dry_run: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
         let (id, fs) = self.filesystem(name).await?;
         let config = self.config();
         let all = config.snapshots_of(id);
         let numbers = find(name, all, names)?;
-        let chosen = Vec::from_iter(all.shown().filter(|snapshot| numbers.contains(&snapshot.number)));
-        if let Some((held, target)) = chosen.iter().find_map(|snapshot| Some((&snapshot.title.name, all.holder(snapshot)?))) {
-            let remedy = format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
+        let chosen = Vec::from_iter(
+            all.shown()
+                .filter(|snapshot| numbers.contains(&snapshot.number)),
+        );
+        if let Some((held, target)) = chosen
+            .iter()
+            .find_map(|snapshot| Some((&snapshot.title.name, all.holder(snapshot)?)))
+        {
+            let remedy =
+                format!("leave it out, or run 'pulsar replicate remove {name} {target}' first");
             bail!("nothing was deleted: the replication to {target} needs {held}; {remedy}");
         }
-        if let Some(whole) = all.last_whole().filter(|whole| numbers.contains(&whole.number)) {
-            bail!("nothing was deleted: {} is the last whole state of the replica {name}; leave it out", whole.title.name);
+        if let Some(whole) = all
+            .last_whole()
+            .filter(|whole| numbers.contains(&whole.number))
+        {
+            bail!(
+                "nothing was deleted: {} is the last whole state of the replica {name}; leave it \
+                 out",
+                whole.title.name
+            );
         }
         let tagged = |snapshot: &Snapshot| config.retention_of(id).tags_of(snapshot.number).next();
-        if let Some((held, tag)) = chosen.iter().find_map(|snapshot| Some((&snapshot.title.name, tagged(snapshot)?))) {
-            let remedy = format!("leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first");
+        if let Some((held, tag)) = chosen
+            .iter()
+            .find_map(|snapshot| Some((&snapshot.title.name, tagged(snapshot)?)))
+        {
+            let remedy = format!(
+                "leave it out, or run 'pulsar snapshot release {name}@{held} --tag {tag}' first"
+            );
             bail!("nothing was deleted: {held} has the hold {tag}; {remedy}");
         }
         let list = names_of(all, &numbers);
         if dry_run {
-            let held = fs.held(&mut tell(answers)).await.context(|| format!("cannot count the blocks of {list}"))?;
-            return Ok(format!("this would delete {list}, and free {}", human(held.freed_by(&numbers, all) * BLOCK)));
+            let held = fs
+                .held(&mut tell(answers))
+                .await
+                .context(|| format!("cannot count the blocks of {list}"))?;
+            return Ok(format!(
+                "this would delete {list}, and free {}",
+                human(held.freed_by(&numbers, all) * BLOCK)
+            ));
         }
         if config.level < Level::HOLDS {
             self.delete_snapshots(id, numbers).await?;
         } else {
-            self.change_retention(id, RetentionCommand::Delete(numbers)).await?;
+            self.change_retention(id, RetentionCommand::Delete(numbers))
+                .await?;
         }
         Ok(match self.free_deleted(name, &mut tell(answers)).await {
             Ok(0) => format!("deleted {list}"),
-            Ok(skipped) => format!("deleted {list}; {skipped} damaged files keep their old blocks: run 'pulsar fsck {name}'"),
+            Ok(skipped) => format!(
+                "deleted {list}; {skipped} damaged files keep their old blocks: run 'pulsar fsck \
+                 {name}'"
+            ),
             Err(why) => format!("deleted {list}; the cluster frees the space later ({why})"),
         })
     }
@@ -122,27 +212,59 @@ impl Node {
     async fn hold_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
         let ((id, _), config) = (self.filesystem(name).await?, self.config());
         let numbers = find(name, config.snapshots_of(id), names)?;
-        let text = format!("holding {} under the tag {tag}", names_of(config.snapshots_of(id), &numbers));
+        let text = format!(
+            "holding {} under the tag {tag}",
+            names_of(config.snapshots_of(id), &numbers)
+        );
         self.require(Level::HOLDS).await?;
-        self.change_retention(id, RetentionCommand::Hold(numbers, tag)).await.map(|()| text)
+        self.change_retention(id, RetentionCommand::Hold(numbers, tag))
+            .await
+            .map(|()| text)
     }
 
     async fn release_named(&self, name: &str, names: &[String], tag: String) -> Outcome<String> {
         let ((id, _), config) = (self.filesystem(name).await?, self.config());
         let all = config.snapshots_of(id);
         let mut numbers = find(name, all, names)?;
-        numbers.retain(|number| config.retention_of(id).tags_of(*number).any(|own| own == tag));
+        numbers.retain(|number| {
+            config
+                .retention_of(id)
+                .tags_of(*number)
+                .any(|own| own == tag)
+        });
         if numbers.is_empty() {
-            bail!("none of these snapshots has the hold {tag:?}; 'pulsar snapshot list {name}' shows the tags for --tag");
+            bail!(
+                "none of these snapshots has the hold {tag:?}; 'pulsar snapshot list {name}' \
+                 shows the tags for --tag"
+            );
         }
-        self.change_retention(id, RetentionCommand::Release(numbers.clone(), tag)).await?;
-        let surplus = Periods::of(&config, id).map(|periods| periods.surplus(&schedule::taken(all))).unwrap_or_default();
-        let has_expired = |own| config.expiry_of(id, own).is_some_and(|date| date <= self.wall_seconds());
-        let (text, after) = (format!("released {}", names_of(all, &numbers)), self.config());
-        numbers
-            .retain(|snapshot_point| surplus.contains(snapshot_point) || all.numbered(*snapshot_point).is_some_and(has_expired));
+        self.change_retention(id, RetentionCommand::Release(numbers.clone(), tag))
+            .await?;
+        let surplus = Periods::of(&config, id)
+            .map(|periods| periods.surplus(&schedule::taken(all)))
+            .unwrap_or_default();
+        let has_expired = |own| {
+            config
+                .expiry_of(id, own)
+                .is_some_and(|date| date <= self.wall_seconds())
+        };
+        let (text, after) = (
+            format!("released {}", names_of(all, &numbers)),
+            self.config(),
+        );
+        numbers.retain(|snapshot_point| {
+            surplus.contains(snapshot_point)
+                || all.numbered(*snapshot_point).is_some_and(has_expired)
+        });
         numbers.retain(|snapshot_point| !after.retention_of(id).holds(*snapshot_point));
-        Ok(if numbers.is_empty() { text } else { format!("{text}; the cluster now deletes {}", names_of(all, &numbers)) })
+        Ok(if numbers.is_empty() {
+            text
+        } else {
+            format!(
+                "{text}; the cluster now deletes {}",
+                names_of(all, &numbers)
+            )
+        })
     }
 
     async fn pause_schedule(&self, name: &str) -> Outcome<String> {
@@ -151,32 +273,78 @@ impl Node {
             // A cluster with an older node can only forget the schedule.
             match self.require(Level::HOLDS).await {
                 Ok(()) => self.change_retention(id, RetentionCommand::Pause).await?,
-                Err(_) => self.change_snapshots(id, SnapshotCommand::Schedule(None)).await?,
+                Err(_) => {
+                    self.change_snapshots(id, SnapshotCommand::Schedule(None))
+                        .await?
+                }
             }
         }
         Ok(match self.config().retention_of(id).paused {
-            Some(_) => format!("the schedule of {name} is paused: it takes and deletes no snapshots until --on"),
+            Some(_) => format!(
+                "the schedule of {name} is paused: it takes and deletes no snapshots until --on"
+            ),
             None => format!("{name} has no schedule; its snapshots stay until you delete them"),
         })
     }
 
-    async fn set_schedule(self: &Arc<Self>, name: &str, schedule: Schedule, at: Option<TimeOfDay>) -> Outcome<String> {
-        let ((id, _), Schedule { hourly, daily, weekly, monthly, .. }) = (self.filesystem(name).await?, schedule);
-        let sum: u32 = [hourly, daily, weekly, monthly].into_iter().map(u32::from).sum();
+    async fn set_schedule(
+        self: &Arc<Self>,
+        name: &str,
+        schedule: Schedule,
+        at: Option<TimeOfDay>,
+    ) -> Outcome<String> {
+        let (
+            (id, _),
+            Schedule {
+                hourly,
+                daily,
+                weekly,
+                monthly,
+                ..
+            },
+        ) = (self.filesystem(name).await?, schedule);
+        let sum: u32 = [hourly, daily, weekly, monthly]
+            .into_iter()
+            .map(u32::from)
+            .sum();
         if !(1..=SCHEDULED_MAX).contains(&sum) {
-            bail!("a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off pauses it");
+            bail!(
+                "a schedule keeps 1 to {SCHEDULED_MAX} snapshots in all, not {sum}; --off pauses \
+                 it"
+            );
         }
-        self.require(if at.is_some() { Level::HOLDS } else { Level::SNAPSHOTS }).await?;
-        if self.config().level < Level::HOLDS {
-            self.change_snapshots(id, SnapshotCommand::Schedule(Some(schedule))).await?;
+        self.require(if at.is_some() {
+            Level::HOLDS
         } else {
-            self.change_retention(id, RetentionCommand::Schedule(schedule, at)).await?;
+            Level::SNAPSHOTS
+        })
+        .await?;
+        if self.config().level < Level::HOLDS {
+            self.change_snapshots(id, SnapshotCommand::Schedule(Some(schedule)))
+                .await?;
+        } else {
+            self.change_retention(id, RetentionCommand::Schedule(schedule, at))
+                .await?;
         }
-        let at = self.config().retention_of(id).at.as_ref().map(|at| format!("; its days begin at {at}")).unwrap_or_default();
-        let text = format!("{name} keeps {hourly} hourly, {daily} daily, {weekly} weekly and {monthly} monthly snapshots{at}");
-        // `status` measures a schedule's delay from its last snapshot. So only this command can tell that the first one fails.
+        let at = self
+            .config()
+            .retention_of(id)
+            .at
+            .as_ref()
+            .map(|at| format!("; its days begin at {at}"))
+            .unwrap_or_default();
+        let text = format!(
+            "{name} keeps {hourly} hourly, {daily} daily, {weekly} weekly and {monthly} monthly \
+             snapshots{at}"
+        );
+        // `status` measures a schedule's delay from its last snapshot. So only this command can
+        // tell that the first one fails.
         Ok(match self.follow_schedule(name).await {
-            Err(why) if schedule::own(self.config().snapshots_of(id)).next().is_none() => {
+            Err(why)
+                if schedule::own(self.config().snapshots_of(id))
+                    .next()
+                    .is_none() =>
+            {
                 format!("{text}, but has none yet: {why}")
             }
             _ => text,

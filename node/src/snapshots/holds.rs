@@ -1,19 +1,22 @@
 //! Holds snapshots for the work of this daemon, and lets those of replications expire.
 //!
-//! The guards are the truth, and the configuration follows them. So a node that returns in a new incarnation holds its snapshots
-//! again, and a guard ends without a wait.
+//! The guards are the truth, and the configuration follows them. So a node that returns in a new
+//! incarnation holds its snapshots again, and a guard ends without a wait.
 //!
 //! Excludes: the holds of a daemon that has ended (`upkeep::snapshots`).
 
 use crate::failure::Outcome;
 use crate::node::{NEWS_TIME_MAX, Node};
-use cluster::config::{Command, Level, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotPoint, Snapshots, Work};
+use cluster::config::{
+    Command, Level, Origin, PoolCommand, RetentionCommand, Snapshot, SnapshotPoint, Snapshots, Work,
+};
 use cluster::{FsId, VecSet};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// How long a snapshot stays after a restore has taken it, or a later one has become the common one.
+/// How long a snapshot stays after a restore has taken it, or a later one has become the common
+/// one.
 pub(super) const LIFETIME_S: u64 = 14 * 24 * 3600;
 
 /// The guards of a daemon.
@@ -25,7 +28,8 @@ pub(crate) struct Holds {
     recording: tokio::sync::Mutex<()>,
 }
 
-/// Keeps the schedule and the expiry from deleting a snapshot. An administrator can still delete it.
+/// Keeps the schedule and the expiry from deleting a snapshot. An administrator can still delete
+/// it.
 #[derive(Debug)]
 #[must_use = "the hold ends with this value"]
 pub struct SnapshotHold(Arc<Holds>, (FsId, SnapshotPoint, Work));
@@ -42,18 +46,26 @@ impl Drop for SnapshotHold {
 
 /// The snapshots that two sites no longer need, after a stream between them has arrived.
 fn superseded(all: &Snapshots, from: Option<&Snapshot>, to: &Snapshot) -> VecSet<SnapshotPoint> {
-    let is_superseded = |own: &&Snapshot| match from.filter(|from| from.title.origin == own.title.origin) {
-        _ if own.number >= to.number => false,
-        _ if own.title.origin == to.title.origin => true,
-        // The direction has turned. A later snapshot that has arrived here may be the common one with a third site.
-        Some(from) => own.number <= from.number || matches!(own.title.origin, Origin::Replication(_)),
-        None => false,
-    };
-    all.shown().filter(is_superseded).map(|own| own.number).collect()
+    let is_superseded =
+        |own: &&Snapshot| match from.filter(|from| from.title.origin == own.title.origin) {
+            _ if own.number >= to.number => false,
+            _ if own.title.origin == to.title.origin => true,
+            // The direction has turned. A later snapshot that has arrived here may be the common
+            // one with a third site.
+            Some(from) => {
+                own.number <= from.number || matches!(own.title.origin, Origin::Replication(_))
+            }
+            None => false,
+        };
+    all.shown()
+        .filter(is_superseded)
+        .map(|own| own.number)
+        .collect()
 }
 
 impl Node {
-    /// Holds a snapshot, and returns when the cluster knows that. A cluster that takes no commands delays the work only briefly.
+    /// Holds a snapshot, and returns when the cluster knows that. A cluster that takes no commands
+    /// delays the work only briefly.
     pub async fn hold_snapshot(&self, fs: FsId, number: SnapshotPoint, work: Work) -> SnapshotHold {
         let hold = self.hold_snapshot_soon(fs, number, work);
         let _ = tokio::time::timeout(NEWS_TIME_MAX, self.record_holds(fs)).await;
@@ -72,14 +84,31 @@ impl Node {
         let _lock = self.holds.recording.lock().await;
         let view = self.cluster.view().borrow().clone();
         let (config, life) = (&view.config, view.config.life_of(view.me));
-        let is_held =
-            |(own, number, _): &&(FsId, SnapshotPoint, Work)| *own == fs && config.snapshots_of(fs).numbered(*number).is_some();
-        let held = VecSet::from_iter(self.holds.all.lock().iter().filter(is_held).map(|(_, number, work)| (*number, *work)));
-        let is_known = config.retention_of(fs).work.get(&life).map_or(held.is_empty(), |known| *known == held);
+        let is_held = |(own, number, _): &&(FsId, SnapshotPoint, Work)| {
+            *own == fs && config.snapshots_of(fs).numbered(*number).is_some()
+        };
+        let held = VecSet::from_iter(
+            self.holds
+                .all
+                .lock()
+                .iter()
+                .filter(is_held)
+                .map(|(_, number, work)| (*number, *work)),
+        );
+        let is_known = config
+            .retention_of(fs)
+            .work
+            .get(&life)
+            .map_or(held.is_empty(), |known| *known == held);
         // Before this node is a member, the configuration shows the incarnation of its predecessor.
         if !is_known && view.member && config.level >= Level::HOLDS {
             // The cluster refuses this only if the file system is gone.
-            let _ = self.commit(Command::Pool(PoolCommand::Retention(fs, RetentionCommand::Work(life, held)))).await;
+            let _ = self
+                .commit(Command::Pool(PoolCommand::Retention(
+                    fs,
+                    RetentionCommand::Work(life, held),
+                )))
+                .await;
         }
     }
 
@@ -99,15 +128,25 @@ impl Node {
         }
     }
 
-    /// Notes that a stream has arrived whole, at this site or at the other. The earlier snapshots of both directions get a date.
-    pub async fn note_common(&self, fs: FsId, from: Option<&Snapshot>, to: &Snapshot) -> Outcome<()> {
+    /// Notes that a stream has arrived whole, at this site or at the other. The earlier snapshots
+    /// of both directions get a date.
+    pub async fn note_common(
+        &self,
+        fs: FsId,
+        from: Option<&Snapshot>,
+        to: &Snapshot,
+    ) -> Outcome<()> {
         let config = self.config();
         let mut numbers = superseded(config.snapshots_of(fs), from, to);
         numbers.retain(|number| config.retention_of(fs).expiries.contains_key(number));
         if numbers.is_empty() {
             return Ok(());
         }
-        self.change_retention(fs, RetentionCommand::Expire(numbers, self.wall_seconds() + LIFETIME_S)).await
+        self.change_retention(
+            fs,
+            RetentionCommand::Expire(numbers, self.wall_seconds() + LIFETIME_S),
+        )
+        .await
     }
 }
 
@@ -118,14 +157,36 @@ mod tests {
 
     #[test]
     fn the_last_common_snapshot_gets_no_date() {
-        let (sent, came) = (|to: &str| Origin::Replication(to.into()), || Origin::Received { dir: "/".into(), is_replica: true });
+        let (sent, came) = (
+            |to: &str| Origin::Replication(to.into()),
+            || Origin::Received {
+                dir: "/".into(),
+                is_replica: true,
+            },
+        );
         let mut all = Snapshots::default();
-        for origin in [sent("c"), sent("b"), sent("b"), came(), came(), came(), sent("b")] {
-            all.add(0, Title { origin, ..Title::default() });
+        for origin in [
+            sent("c"),
+            sent("b"),
+            sent("b"),
+            came(),
+            came(),
+            came(),
+            sent("b"),
+        ] {
+            all.add(
+                0,
+                Title {
+                    origin,
+                    ..Title::default()
+                },
+            );
         }
         let after = |from: usize, to: usize| {
             Vec::from_iter(
-                superseded(&all, Some(&all.all[from - 1]), &all.all[to - 1]).iter().map(|snapshot_point| snapshot_point.0),
+                superseded(&all, Some(&all.all[from - 1]), &all.all[to - 1])
+                    .iter()
+                    .map(|snapshot_point| snapshot_point.0),
             )
         };
         assert_eq!([after(2, 3), after(4, 5)], [[2], [4]]);

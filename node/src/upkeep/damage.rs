@@ -1,5 +1,6 @@
-//! Turns reports of the mirror layer into events for administrators. Thousands of damaged blocks may be reported at
-//! once. So the reports of about a second become one event for each disk or file. Files are named by their paths.
+//! Turns reports of the mirror layer into events for administrators. Thousands of damaged blocks
+//! may be reported at once. So the reports of about a second become one event for each disk or
+//! file. Files are named by their paths.
 
 use crate::node::Node;
 use crate::report::events::{EventLog, Kind, News, space_text};
@@ -35,7 +36,9 @@ impl Burst {
     /// Adds a report of damage. Returns any other report.
     fn add(&mut self, report: MirrorEvent) -> Option<MirrorEvent> {
         match report {
-            MirrorEvent::Repaired { block, disk, what } => self.repaired.entry(disk).or_insert((0, block, what)).0 += 1,
+            MirrorEvent::Repaired { block, disk, what } => {
+                self.repaired.entry(disk).or_insert((0, block, what)).0 += 1
+            }
             MirrorEvent::Corrupt { block, owner } => {
                 let blocks = self.lost.entry(Ino(owner)).or_default();
                 if !blocks.contains(&block) {
@@ -54,9 +57,12 @@ impl Burst {
     fn repairs(&self) -> Vec<News> {
         let say = |(disk, (count, block, what)): (&DiskId, &(u64, BlockNo, String))| {
             let text = match count {
-                1 => format!("block {block} on disk {disk} was damaged ({what}); repaired from another copy"),
+                1 => format!(
+                    "block {block} on disk {disk} was damaged ({what}); repaired from another copy"
+                ),
                 _ => format!(
-                    "{count} damaged blocks on disk {disk} were repaired from other copies; the first was {block} ({what})"
+                    "{count} damaged blocks on disk {disk} were repaired from other copies; the \
+                     first was {block} ({what})"
                 ),
             };
             (Kind::Repair, true, text)
@@ -69,7 +75,11 @@ impl Burst {
 pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>) {
     let (mut burst, mut resyncs) = (Burst::default(), Resyncs::default());
     loop {
-        let next = if burst.is_empty() { Ok(reports.recv().await) } else { collect(&mut reports, &mut burst).await };
+        let next = if burst.is_empty() {
+            Ok(reports.recv().await)
+        } else {
+            collect(&mut reports, &mut burst).await
+        };
         let Some(node) = node.upgrade() else { return };
         match next {
             Ok(Ok(report)) => {
@@ -78,20 +88,33 @@ pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
                     node.lost_blocks.add(block);
                 }
                 let resync = resyncs.add(&report, &node.config(), node.cluster().now());
-                if let Some((kind, bad, text)) = burst.add(report).and_then(|report| tell(&report)).or(resync) {
+                if let Some((kind, bad, text)) = burst
+                    .add(report)
+                    .and_then(|report| tell(&report))
+                    .or(resync)
+                {
                     node.events().add(kind, bad, text);
                 }
             }
             Ok(Err(RecvError::Lagged(lost))) => {
-                let text = format!("{lost} reports of the mirror layer were dropped because they came too fast");
+                let text = format!(
+                    "{lost} reports of the mirror layer were dropped because they came too fast"
+                );
                 node.events().add(Kind::Repair, true, text);
             }
             Ok(Err(RecvError::Closed)) => return,
             Err(BurstIsOver) => {
                 let burst = std::mem::take(&mut burst);
-                burst.repairs().into_iter().for_each(|(kind, bad, text)| node.events().add(kind, bad, text));
+                burst
+                    .repairs()
+                    .into_iter()
+                    .for_each(|(kind, bad, text)| node.events().add(kind, bad, text));
                 if !burst.lost.is_empty() {
-                    burst.lost.values().flatten().for_each(|block| node.lost_blocks.add(*block));
+                    burst
+                        .lost
+                        .values()
+                        .flatten()
+                        .for_each(|block| node.lost_blocks.add(*block));
                     let weak = std::sync::Arc::downgrade(&node);
                     node.spawn(tell_lost(weak, burst.lost));
                 }
@@ -103,7 +126,10 @@ pub(crate) async fn follow(node: Weak<Node>, mut reports: Receiver<MirrorEvent>)
 struct BurstIsOver;
 
 /// Collects reports of damage until the burst has ended, or another kind of report comes.
-async fn collect(reports: &mut Receiver<MirrorEvent>, burst: &mut Burst) -> Result<Result<MirrorEvent, RecvError>, BurstIsOver> {
+async fn collect(
+    reports: &mut Receiver<MirrorEvent>,
+    burst: &mut Burst,
+) -> Result<Result<MirrorEvent, RecvError>, BurstIsOver> {
     let more = async {
         loop {
             if let Some(other) = burst.add(reports.recv().await?) {
@@ -111,7 +137,9 @@ async fn collect(reports: &mut Receiver<MirrorEvent>, burst: &mut Burst) -> Resu
             }
         }
     };
-    tokio::time::timeout(BURST, more).await.map_err(|_| BurstIsOver)
+    tokio::time::timeout(BURST, more)
+        .await
+        .map_err(|_| BurstIsOver)
 }
 
 /// Reports the files with blocks that no copy can supply.
@@ -119,25 +147,53 @@ async fn tell_lost(node: Weak<Node>, lost: BTreeMap<Ino, Vec<BlockNo>>) {
     let (files, mut patience) = (lost.len(), PATHS_TIME_MAX);
     for (ino, blocks) in lost.into_iter().take(NAMED_MAX) {
         let Some(node) = node.upgrade() else { return };
-        let Some(fs) = blocks.first().and_then(|block| fs_of(&node.config(), *block)) else { continue };
+        let Some(fs) = blocks
+            .first()
+            .and_then(|block| fs_of(&node.config(), *block))
+        else {
+            continue;
+        };
         let path = async {
             let (_, fs) = node.filesystem(&fs).await.ok()?;
             fs.path_of(ino).await.ok()?
         };
-        let path = if ino == Ino(0) { Ok(None) } else { tokio::time::timeout(patience, path).await };
+        let path = if ino == Ino(0) {
+            Ok(None)
+        } else {
+            tokio::time::timeout(patience, path).await
+        };
         if path.is_err() {
             // The next lookup would block for the same reason.
             patience = Duration::ZERO;
         }
-        say_lost(node.events(), &fs, ino, &blocks, path.ok().flatten().as_deref());
+        say_lost(
+            node.events(),
+            &fs,
+            ino,
+            &blocks,
+            path.ok().flatten().as_deref(),
+        );
     }
-    if let (Some(node), Some(more)) = (node.upgrade(), files.checked_sub(NAMED_MAX).filter(|more| *more > 0)) {
-        node.events().add(Kind::Lost, true, format!("{more} more files have blocks that are damaged on every copy"));
+    if let (Some(node), Some(more)) = (
+        node.upgrade(),
+        files.checked_sub(NAMED_MAX).filter(|more| *more > 0),
+    ) {
+        node.events().add(
+            Kind::Lost,
+            true,
+            format!("{more} more files have blocks that are damaged on every copy"),
+        );
     }
 }
 
 fn fs_of(config: &Config, block: BlockNo) -> Option<String> {
-    Some(config.filesystems.get(&config.mirrors.get(&block.mirror)?.fs)?.name.clone())
+    Some(
+        config
+            .filesystems
+            .get(&config.mirrors.get(&block.mirror)?.fs)?
+            .name
+            .clone(),
+    )
 }
 
 fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Option<&[u8]>) {
@@ -147,9 +203,14 @@ fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Opt
         (None, _) => format!("inode {} (path unknown)", ino.0),
     };
     let some: Vec<String> = blocks.iter().take(8).map(BlockNo::to_string).collect();
-    let more = if blocks.len() > some.len() { ", …" } else { "" };
+    let more = if blocks.len() > some.len() {
+        ", …"
+    } else {
+        ""
+    };
     let text = format!(
-        "{fs}: {} block(s) of {what} are damaged on every copy that can be reached, and reading them fails with EIO: {}{more}",
+        "{fs}: {} block(s) of {what} are damaged on every copy that can be reached, and reading \
+         them fails with EIO: {}{more}",
         blocks.len(),
         some.join(", ")
     );
@@ -160,34 +221,90 @@ fn say_lost(events: &EventLog, fs: &str, ino: Ino, blocks: &[BlockNo], path: Opt
 fn tell(report: &MirrorEvent) -> Option<News> {
     Some(match report {
         MirrorEvent::Repaired { .. } | MirrorEvent::Corrupt { .. } => return None,
-        MirrorEvent::ResyncStarted { .. } | MirrorEvent::ResyncProgress { .. } | MirrorEvent::ResyncFinished { .. } => {
+        MirrorEvent::ResyncStarted { .. }
+        | MirrorEvent::ResyncProgress { .. }
+        | MirrorEvent::ResyncFinished { .. } => {
             return None;
         }
         MirrorEvent::TagsLost { disk, blocks, why } => {
             let what = format!("disk {disk}: the tags of {blocks} blocks cannot be read ({why})");
-            (Kind::Repair, true, format!("{what}; they are repaired from other copies"))
+            (
+                Kind::Repair,
+                true,
+                format!("{what}; they are repaired from other copies"),
+            )
         }
         MirrorEvent::DiskBehind { disk, epoch } => {
-            let what =
-                format!("disk {disk} holds old data, from epoch {epoch} (restored from a backup or a snapshot, or damaged)");
-            (Kind::Repair, true, format!("{what}; the cluster updates its copies, and does not use them until that is done"))
+            let what = format!(
+                "disk {disk} holds old data, from epoch {epoch} (restored from a backup or a \
+                 snapshot, or damaged)"
+            );
+            (
+                Kind::Repair,
+                true,
+                format!(
+                    "{what}; the cluster updates its copies, and does not use them until that is \
+                     done"
+                ),
+            )
         }
-        MirrorEvent::WrongPointer { block, owner, blocks } => {
-            let why = format!("inode {owner} points to {block}, which it does not own; run 'pulsar fsck NAME --repair'");
-            (Kind::Lost, true, format!("the disks have refused to change {blocks} block(s): {why}"))
+        MirrorEvent::WrongPointer {
+            block,
+            owner,
+            blocks,
+        } => {
+            let why = format!(
+                "inode {owner} points to {block}, which it does not own; run 'pulsar fsck NAME \
+                 --repair'"
+            );
+            (
+                Kind::Lost,
+                true,
+                format!("the disks have refused to change {blocks} block(s): {why}"),
+            )
         }
-        MirrorEvent::DiskFaulted { disk, why } => (Kind::DiskFault, true, format!("disk {disk} failed: {why}")),
-        MirrorEvent::DiskSpace { disk, lacks } => {
-            (Kind::Space, lacks.is_some(), space_text(&format!("disk {disk}"), lacks.as_deref()))
+        MirrorEvent::DiskFaulted { disk, why } => {
+            (Kind::DiskFault, true, format!("disk {disk} failed: {why}"))
         }
+        MirrorEvent::DiskSpace { disk, lacks } => (
+            Kind::Space,
+            lacks.is_some(),
+            space_text(&format!("disk {disk}"), lacks.as_deref()),
+        ),
         MirrorEvent::DiskSilent { disk, silent: true } => {
             let effect = "the cluster continues without it, and uses it again once it responds";
-            (Kind::DiskFault, true, format!("disk {disk} does not respond; {effect}"))
+            (
+                Kind::DiskFault,
+                true,
+                format!("disk {disk} does not respond; {effect}"),
+            )
         }
-        MirrorEvent::DiskSilent { disk, silent: false } => (Kind::DiskAdded, false, format!("disk {disk} responds again")),
-        MirrorEvent::ScrubFinished { report: mirror::ScrubReport { checked, repaired, unrepaired, .. } } => {
-            let counts = format!("{checked} blocks read, {repaired} copies repaired, {unrepaired} damaged beyond repair");
-            (Kind::Task, *unrepaired > 0, format!("scrub of this node's disks: {counts}"))
+        MirrorEvent::DiskSilent {
+            disk,
+            silent: false,
+        } => (
+            Kind::DiskAdded,
+            false,
+            format!("disk {disk} responds again"),
+        ),
+        MirrorEvent::ScrubFinished {
+            report:
+                mirror::ScrubReport {
+                    checked,
+                    repaired,
+                    unrepaired,
+                    ..
+                },
+        } => {
+            let counts = format!(
+                "{checked} blocks read, {repaired} copies repaired, {unrepaired} damaged beyond \
+                 repair"
+            );
+            (
+                Kind::Task,
+                *unrepaired > 0,
+                format!("scrub of this node's disks: {counts}"),
+            )
         }
     })
 }
@@ -205,16 +322,25 @@ mod tests {
             disk: DiskId(disk),
             what: "bad".into(),
         };
-        assert!((0..500).all(|i| burst.add(repaired(1, i)).is_none()) && burst.add(repaired(2, 7)).is_none());
+        assert!(
+            (0..500).all(|i| burst.add(repaired(1, i)).is_none())
+                && burst.add(repaired(2, 7)).is_none()
+        );
         let texts: Vec<String> = burst.repairs().into_iter().map(|(.., text)| text).collect();
-        assert!(texts.len() == 2 && texts[0].starts_with("500 damaged blocks on disk d1"), "{texts:?}");
+        assert!(
+            texts.len() == 2 && texts[0].starts_with("500 damaged blocks on disk d1"),
+            "{texts:?}"
+        );
         assert!(texts[1].contains("on disk d2 was damaged"));
     }
 
     #[test]
     fn lost_blocks_are_reported_once() {
         let mut burst = Burst::default();
-        let lost = |index| MirrorEvent::Corrupt { block: BlockNo::new(MirrorId(1), index), owner: 9 };
+        let lost = |index| MirrorEvent::Corrupt {
+            block: BlockNo::new(MirrorId(1), index),
+            owner: 9,
+        };
         assert!([3, 4, 3].into_iter().all(|i| burst.add(lost(i)).is_none()));
         assert_eq!(burst.lost[&Ino(9)].len(), 2);
     }

@@ -9,25 +9,37 @@ use fs::{FileSystem, FsError, Ino};
 
 fn unnamed(found: &Report) -> Vec<Ino> {
     let is_unnamed = |issue: &&Issue| matches!(issue.problem, Problem::Unnamed | Problem::CutOff);
-    found.issues.iter().filter(is_unnamed).map(|issue| issue.ino).collect()
+    found
+        .issues
+        .iter()
+        .filter(is_unnamed)
+        .map(|issue| issue.ino)
+        .collect()
 }
 
 /// The changes that a repair would make, unless another copy has the blocks.
 pub async fn plan(name: &str, fs: &FileSystem, found: &Report) -> Vec<String> {
     let mut lines = Vec::new();
     for (ino, change) in fs.plan_repair(found).await {
-        lines.push(format!("{name}: {}: would {change}", place_of(fs, ino).await));
+        lines.push(format!(
+            "{name}: {}: would {change}",
+            place_of(fs, ino).await
+        ));
     }
     // The changes above would restore most of these names.
     if lines.is_empty() {
         for ino in unnamed(found) {
-            lines.push(format!("{name}: {}: it has no name, and would go to lost+found", place_of(fs, ino).await));
+            lines.push(format!(
+                "{name}: {}: it has no name, and would go to lost+found",
+                place_of(fs, ino).await
+            ));
         }
     }
     lines
 }
 
-/// Repairs what a check has found, runs the collector, and checks again. No other collector may run meanwhile.
+/// Repairs what a check has found, runs the collector, and checks again. No other collector may run
+/// meanwhile.
 pub async fn repair(
     name: &str,
     fs: &FileSystem,
@@ -36,30 +48,55 @@ pub async fn repair(
     progress: Progress<'_>,
 ) -> Result<TaskReport, FsError> {
     // Beside writers, the leftovers include removals in progress, which end by themselves.
-    let damage = |found: &Report| found.issues.iter().filter(|issue| !issue.is_leftover()).count();
+    let damage = |found: &Report| {
+        found
+            .issues
+            .iter()
+            .filter(|issue| !issue.is_leftover())
+            .count()
+    };
     let before = damage(&found);
     let (tried, mut found) = fs.repair(found, is_whole, progress).await?;
-    let mut repaired = before.saturating_sub(damage(&found)).max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
+    let mut repaired = before
+        .saturating_sub(damage(&found))
+        .max(tried.iter().filter(|tried| tried.2.is_ok()).count()) as u64;
     let mut lines = Vec::new();
     for (ino, change, result) in tried {
-        let outcome = result.map_or_else(|error| format!("failed ({})", cause(&error)), |()| "done".into());
-        lines.push(format!("{name}: {}: {outcome}: {change}", place_of(fs, ino).await));
+        let outcome = result.map_or_else(
+            |error| format!("failed ({})", cause(&error)),
+            |()| "done".into(),
+        );
+        lines.push(format!(
+            "{name}: {}: {outcome}: {change}",
+            place_of(fs, ino).await
+        ));
     }
     if !found.is_clean() {
         let mut tell = |so_far: &GcReport| {
             progress("removing leftovers", so_far.swept, so_far.blocks);
             true
         };
-        let (changes, text) = summary(name, &fs.collect(GcOptions::default(), &mut tell).await?, false);
+        let (changes, text) = summary(
+            name,
+            &fs.collect(GcOptions::default(), &mut tell).await?,
+            false,
+        );
         let lost = unnamed(&std::mem::replace(&mut found, fs.check(progress).await?));
         let left = unnamed(&found);
         for ino in lost.into_iter().filter(|ino| !left.contains(ino)) {
-            lines.push(format!("{name}: {ino} had no name, and is now {}", place_of(fs, ino).await));
+            lines.push(format!(
+                "{name}: {ino} had no name, and is now {}",
+                place_of(fs, ino).await
+            ));
         }
         repaired += changes;
         lines.extend(text);
     }
     let mut report = report_of(name, fs, &found).await;
     lines.append(&mut report.lines);
-    Ok(TaskReport { repaired, lines, ..report })
+    Ok(TaskReport {
+        repaired,
+        lines,
+        ..report
+    })
 }

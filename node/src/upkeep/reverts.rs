@@ -1,12 +1,14 @@
 //! Repairs a file system by itself after `--accept-loss` has reverted some of its mirrors.
 //!
-//! The running node with the lowest id does this for the cluster. The repair removes the pointers to blocks that the loss has
-//! made free. Programs may then allocate in these mirrors again.
+//! The running node with the lowest id does this for the cluster. The repair removes the pointers
+//! to blocks that the loss has made free. Programs may then allocate in these mirrors again.
 //!
 //! Invariants:
 //! - It frees nothing. The collector follows once an administrator has acknowledged the loss.
-//! - Damage that outlasts two attempts keeps no mirror closed, or programs could wait for ever. The disks refuse its pointers.
-//! - It replaces nothing while a copy is away that may still be good. It does not wait for copies that are made anew.
+//! - Damage that outlasts two attempts keeps no mirror closed, or programs could wait for ever. The
+//!   disks refuse its pointers.
+//! - It replaces nothing while a copy is away that may still be good. It does not wait for copies
+//!   that are made anew.
 
 use super::sweep::{Lives, lives_of};
 use crate::collector::Collector;
@@ -36,8 +38,14 @@ const NAMED_MAX: usize = 100;
 
 /// Whether a check may have left a pointer to a free block.
 fn may_dangle(found: &Report) -> bool {
-    let is_harmless = |problem: &Problem| matches!(problem, Problem::CutOff | Problem::SubdirsTooFew);
-    found.issues.iter().filter(|issue| issue.is_damage() && is_harmless(&issue.problem)).count() as u64 != found.damage
+    let is_harmless =
+        |problem: &Problem| matches!(problem, Problem::CutOff | Problem::SubdirsTooFew);
+    found
+        .issues
+        .iter()
+        .filter(|issue| issue.is_damage() && is_harmless(&issue.problem))
+        .count() as u64
+        != found.damage
 }
 
 impl Node {
@@ -47,46 +55,92 @@ impl Node {
         loop {
             sleep(LOOK).await;
             let view = self.cluster().view().borrow().clone();
-            let (config, before) = (&view.config, std::mem::replace(&mut known, lives_of(&view.config)));
+            let (config, before) = (
+                &view.config,
+                std::mem::replace(&mut known, lives_of(&view.config)),
+            );
             pauses.retain(|fs, _| before == known && !config.suspects(*fs).is_empty());
-            if !(view.member && view.recovered == Layer::Fs && config.up().first() == Some(&view.me)) {
+            if !(view.member
+                && view.recovered == Layer::Fs
+                && config.up().first() == Some(&view.me))
+            {
                 continue;
             }
-            for (id, info) in config.filesystems.iter().filter(|(id, _)| !config.suspects(**id).is_empty()) {
-                if !awaited(config, *id).is_empty() || pauses.get(id).is_some_and(|(_, end)| Instant::now() < *end) {
+            for (id, info) in config
+                .filesystems
+                .iter()
+                .filter(|(id, _)| !config.suspects(**id).is_empty())
+            {
+                if !awaited(config, *id).is_empty()
+                    || pauses.get(id).is_some_and(|(_, end)| Instant::now() < *end)
+                {
                     continue;
                 }
-                if let Err(failure) = self.repair_once(config, *id, &info.name, pauses.contains_key(id)).await {
-                    let pause = pauses.get(id).map_or(PAUSES.0, |(last, _)| PAUSES.1.min(*last * 2));
+                if let Err(failure) = self
+                    .repair_once(config, *id, &info.name, pauses.contains_key(id))
+                    .await
+                {
+                    let pause = pauses
+                        .get(id)
+                        .map_or(PAUSES.0, |(last, _)| PAUSES.1.min(*last * 2));
                     pauses.insert(*id, (pause, Instant::now() + pause));
-                    let text = format!("{failure}; the next attempt follows in {}", humantime::format_duration(pause));
+                    let text = format!(
+                        "{failure}; the next attempt follows in {}",
+                        humantime::format_duration(pause)
+                    );
                     self.events().add(Kind::Task, true, text);
                 }
             }
         }
     }
 
-    async fn repair_once(self: &Arc<Self>, config: &Config, id: FsId, name: &str, is_repeated: bool) -> Outcome<()> {
+    async fn repair_once(
+        self: &Arc<Self>,
+        config: &Config,
+        id: FsId,
+        name: &str,
+        is_repeated: bool,
+    ) -> Outcome<()> {
         let what = || format!("the automatic repair of {name} has failed");
-        let fs = self.filesystem(name).await?.1.for_purpose(sld::Purpose::Repair);
+        let fs = self
+            .filesystem(name)
+            .await?
+            .1
+            .for_purpose(sld::Purpose::Repair);
         let _lock = Collector::task_lock(&fs, id, name).await?;
         if self.config().suspects(id).is_empty() {
             return Ok(());
         }
-        self.events().add(Kind::Task, false, format!("the automatic repair of {name} has begun"));
+        self.events().add(
+            Kind::Task,
+            false,
+            format!("the automatic repair of {name} has begun"),
+        );
         // The check reads the disks, and would miss a wrong pointer in the memory of another node.
-        timeout(FLUSH_TIME_MAX, self.write_back_everywhere()).await.context(what)?;
+        timeout(FLUSH_TIME_MAX, self.write_back_everywhere())
+            .await
+            .context(what)?;
         // A node that has come or gone may have undone steps of the repair.
         let is_whole = || {
             let now = self.config();
             lives_of(&now) == lives_of(config) && awaited(&now, id).is_empty()
         };
         let found = fs.check(&mut |_, _, _| {}).await.context(what)?;
-        let (tried, found) = fs.repair(found, &is_whole, &mut |_, _, _| {}).await.context(what)?;
+        let (tried, found) = fs
+            .repair(found, &is_whole, &mut |_, _, _| {})
+            .await
+            .context(what)?;
         for (number, (ino, change, result)) in tried.iter().enumerate() {
-            let outcome = result.as_ref().map_or_else(|error| format!("failed ({})", cause(error)), |()| "done".into());
+            let outcome = result.as_ref().map_or_else(
+                |error| format!("failed ({})", cause(error)),
+                |()| "done".into(),
+            );
             let text = format!("{name}: {}: {outcome}: {change}", place_of(&fs, *ino).await);
-            if number < NAMED_MAX { self.events().add(Kind::Lost, true, text) } else { tracing::warn!("{text}") }
+            if number < NAMED_MAX {
+                self.events().add(Kind::Lost, true, text)
+            } else {
+                tracing::warn!("{text}")
+            }
         }
         let changed = Vec::from_iter(tried.iter().map(|(ino, ..)| *ino).collect::<BTreeSet<_>>());
         if !changed.is_empty()
@@ -96,7 +150,9 @@ impl Node {
             self.spawn(find_paths(self.clone(), loss));
         }
         if may_dangle(&found) {
-            let text = format!("the automatic repair of {name} has left damage, which 'pulsar fsck {name}' lists");
+            let text = format!(
+                "the automatic repair of {name} has left damage, which 'pulsar fsck {name}' lists"
+            );
             if !is_repeated {
                 return Err(Failure::new(text));
             }
@@ -104,7 +160,8 @@ impl Node {
         }
         self.confirm_repair(id, config.epoch).await?;
         let text = format!(
-            "the automatic repair of {name} has ended with {} changes; files without a name go to lost+found after 'pulsar losses ack'",
+            "the automatic repair of {name} has ended with {} changes; files without a name go to \
+             lost+found after 'pulsar losses ack'",
             tried.len()
         );
         self.events().add(Kind::Task, false, text);
@@ -116,6 +173,8 @@ impl Node {
         if self.config().suspects(fs).is_empty() {
             return Ok(());
         }
-        self.propose(Command::Pool(PoolCommand::Repaired(fs, began))).await.map(drop)
+        self.propose(Command::Pool(PoolCommand::Repaired(fs, began)))
+            .await
+            .map(drop)
     }
 }

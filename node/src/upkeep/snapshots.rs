@@ -1,7 +1,7 @@
 //! The work for snapshots and quotas that needs no command.
 //!
-//! Each node settles its own shares. The lowest node that is up does the rest. Each job of each file system has a task of its own,
-//! so a long sweep delays no scheduled snapshot.
+//! Each node settles its own shares. The lowest node that is up does the rest. Each job of each
+//! file system has a task of its own, so a long sweep delays no scheduled snapshot.
 
 use crate::failure::{Context, Outcome, bail};
 use crate::node::Node;
@@ -19,12 +19,14 @@ use tokio::time::{Instant, sleep};
 
 /// The interval between two looks for work.
 const LOOK: Duration = Duration::from_secs(1);
-/// The pause after a job. A command that has deleted snapshots sweeps them itself meanwhile, and shows the progress.
+/// The pause after a job. A command that has deleted snapshots sweeps them itself meanwhile, and
+/// shows the progress.
 const PAUSE: Duration = Duration::from_secs(4);
 /// The pause after a failure.
 const RETRY: Duration = Duration::from_secs(15);
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// How long the holds of an incarnation outlast it. A mount survives a restart, and all work survives a short absence.
+/// How long the holds of an incarnation outlast it. A mount survives a restart, and all work
+/// survives a short absence.
 const HOLDS_OUTLAST: Duration = Duration::from_secs(60);
 /// The interval between two searches for the accounts of removed directories.
 const FORGETTING: Duration = Duration::from_secs(30);
@@ -43,24 +45,48 @@ enum Job {
 
 /// The passing snapshots whose daemons have ended.
 fn abandoned(config: &Config, snapshots: &Snapshots) -> VecSet<SnapshotPoint> {
-    let abandoned = snapshots.all.iter().filter(|snapshot| snapshot.passing_for().is_some_and(|life| config.has_ended(life)));
+    let abandoned = snapshots.all.iter().filter(|snapshot| {
+        snapshot
+            .passing_for()
+            .is_some_and(|life| config.has_ended(life))
+    });
     abandoned.map(|snapshot| snapshot.number).collect()
 }
 
 /// The snapshots whose date has come, and that nobody holds.
 fn expired(config: &Config, id: FsId, now: u64) -> VecSet<SnapshotPoint> {
-    let due = config.snapshots_of(id).shown().filter(|snapshot| config.expiry_of(id, snapshot).is_some_and(|date| date <= now));
-    due.map(|snapshot| snapshot.number).filter(|number| !config.retention_of(id).holds(*number)).collect()
+    let due = config.snapshots_of(id).shown().filter(|snapshot| {
+        config
+            .expiry_of(id, snapshot)
+            .is_some_and(|date| date <= now)
+    });
+    due.map(|snapshot| snapshot.number)
+        .filter(|number| !config.retention_of(id).holds(*number))
+        .collect()
 }
 
 /// The incarnations that have ended, but still hold snapshots.
 fn ended_holders(config: &Config, id: FsId) -> Vec<Life> {
-    config.retention_of(id).work.keys().copied().filter(|life| config.has_ended(*life)).collect()
+    config
+        .retention_of(id)
+        .work
+        .keys()
+        .copied()
+        .filter(|life| config.has_ended(*life))
+        .collect()
 }
 
 impl Job {
-    const ALL: [Job; 8] =
-        [Job::Settle, Job::Schedule, Job::Abandon, Job::Sweep, Job::Count, Job::Expire, Job::Release, Job::Forget];
+    const ALL: [Job; 8] = [
+        Job::Settle,
+        Job::Schedule,
+        Job::Abandon,
+        Job::Sweep,
+        Job::Count,
+        Job::Expire,
+        Job::Release,
+        Job::Forget,
+    ];
 
     fn is_due(self, node: &Node, config: &Config, id: FsId) -> bool {
         let snapshots = config.snapshots_of(id);
@@ -76,9 +102,14 @@ impl Job {
         }
     }
 
-    /// The pause after a failure. A snapshot point slows the writers while it tries, so a schedule leaves them most of the time.
+    /// The pause after a failure. A snapshot point slows the writers while it tries, so a schedule
+    /// leaves them most of the time.
     fn pause_after(self, tried: Duration) -> Duration {
-        if self == Job::Schedule { (4 * tried).clamp(RETRY, RETRY_MAX) } else { RETRY }
+        if self == Job::Schedule {
+            (4 * tried).clamp(RETRY, RETRY_MAX)
+        } else {
+            RETRY
+        }
     }
 
     fn what(self) -> &'static str {
@@ -96,48 +127,76 @@ impl Job {
 
     async fn run(self, node: &Arc<Node>, name: &str) -> Outcome<()> {
         let (id, fs) = node.filesystem(name).await?;
-        let (what, quiet) = (|| "the accounts are out of reach".to_owned(), &mut |_: &str, _, _| {});
+        let (what, quiet) = (
+            || "the accounts are out of reach".to_owned(),
+            &mut |_: &str, _, _| {},
+        );
         match self {
             Job::Settle => fs.tend_shares(false).await.context(what),
             Job::Schedule => node.follow_schedule(name).await,
             Job::Abandon => {
                 let config = node.config();
-                node.delete_snapshots(id, abandoned(&config, config.snapshots_of(id))).await
+                node.delete_snapshots(id, abandoned(&config, config.snapshots_of(id)))
+                    .await
             }
             Job::Sweep => {
                 sleep(LOOK).await;
                 if let skipped @ 1.. = node.free_deleted(name, quiet).await? {
-                    let text = format!("{skipped} damaged files keep the blocks of deleted snapshots; run 'pulsar fsck {name}'");
+                    let text = format!(
+                        "{skipped} damaged files keep the blocks of deleted snapshots; run \
+                         'pulsar fsck {name}'"
+                    );
                     node.events().add(Kind::Task, true, text);
                 }
                 Ok(())
             }
-            Job::Count if fs.disk().snapshots().counting().is_none() && !node.needs_count(&fs).await.context(what)? => Ok(()),
+            Job::Count
+                if fs.disk().snapshots().counting().is_none()
+                    && !node.needs_count(&fs).await.context(what)? =>
+            {
+                Ok(())
+            }
             Job::Count => {
                 let _lock = Task::Quotas.task_lock(id, &fs, quiet).await?;
                 node.complete_accounts(id, &fs, quiet).await
             }
             Job::Expire => {
                 let config = node.config();
-                let (due, has_schedule) = (expired(&config, id, node.wall_seconds()), Periods::of(&config, id).is_some());
-                // The schedule of a replica may want a snapshot whose date comes before the next run.
-                for own in config.snapshots_of(id).shown().filter(|own| due.contains(&own.number)) {
+                let (due, has_schedule) = (
+                    expired(&config, id, node.wall_seconds()),
+                    Periods::of(&config, id).is_some(),
+                );
+                // The schedule of a replica may want a snapshot whose date comes before the next
+                // run.
+                for own in config
+                    .snapshots_of(id)
+                    .shown()
+                    .filter(|own| due.contains(&own.number))
+                {
                     if has_schedule && own.has_arrived_whole() {
                         node.retire_received(id, own).await?;
                     }
                 }
                 let expired = expired(&node.config(), id, node.wall_seconds());
-                node.delete_aloud(id, expired, false, |list| format!("{name} has deleted its expired snapshots: {list}")).await
+                node.delete_aloud(id, expired, false, |list| {
+                    format!("{name} has deleted its expired snapshots: {list}")
+                })
+                .await
             }
             Job::Forget => {
                 sleep(FORGETTING).await;
-                if node.config().filesystems.contains_key(&id) { node.forget_accounts(id, &fs).await } else { Ok(()) }
+                if node.config().filesystems.contains_key(&id) {
+                    node.forget_accounts(id, &fs).await
+                } else {
+                    Ok(())
+                }
             }
             Job::Release => {
                 let ended = ended_holders(&node.config(), id);
                 sleep(HOLDS_OUTLAST).await;
                 for life in ended {
-                    node.change_retention(id, RetentionCommand::Work(life, VecSet::new())).await?;
+                    node.change_retention(id, RetentionCommand::Work(life, VecSet::new()))
+                        .await?;
                 }
                 Ok(())
             }
@@ -156,11 +215,18 @@ impl Node {
     ) -> Outcome<()> {
         let before = self.config();
         self.delete_snapshots(id, numbers.clone()).await?;
-        let gone = VecSet::from_iter(
-            numbers.into_iter().filter(|snapshot_point| self.config().snapshots_of(id).numbered(*snapshot_point).is_none()),
-        );
+        let gone = VecSet::from_iter(numbers.into_iter().filter(|snapshot_point| {
+            self.config()
+                .snapshots_of(id)
+                .numbered(*snapshot_point)
+                .is_none()
+        }));
         if !gone.is_empty() {
-            self.events().add(Kind::Task, warns, text(names_of(before.snapshots_of(id), &gone)));
+            self.events().add(
+                Kind::Task,
+                warns,
+                text(names_of(before.snapshots_of(id), &gone)),
+            );
         }
         Ok(())
     }
@@ -168,23 +234,40 @@ impl Node {
     pub(crate) async fn follow_schedule(self: &Arc<Self>, name: &str) -> Outcome<()> {
         let (id, fs) = self.filesystem(name).await?;
         let (config, now) = (self.config(), self.wall_seconds());
-        let Some(periods) = Periods::of(&config, id) else { return Ok(()) };
+        let Some(periods) = Periods::of(&config, id) else {
+            return Ok(());
+        };
         let taken = schedule::taken(config.snapshots_of(id));
         self.delete_snapshots(id, periods.surplus(&taken)).await?;
-        let (is_due, may_delete) = (periods.is_due(&taken, now), periods.schedule.deletes_when_full);
-        // A snapshot point could meet a replica in the middle of a stream, and its source could fill it to get its history
-        // deleted.
+        let (is_due, may_delete) = (
+            periods.is_due(&taken, now),
+            periods.schedule.deletes_when_full,
+        );
+        // A snapshot point could meet a replica in the middle of a stream, and its source could
+        // fill it to get its history deleted.
         if config.snapshots_of(id).sites.is_read_only() || !is_due && !may_delete {
             return Ok(());
         }
         // The free space must be newer than the news of a sweep's end.
         let config = self.config();
-        let usage = fs.disk().usage().await.context(|| "the free space is unknown".into())?;
+        let usage = fs
+            .disk()
+            .usage()
+            .await
+            .context(|| "the free space is unknown".into())?;
         let (snapshots, lack) = (config.snapshots_of(id), SpaceUse::of(usage).lack());
         if lack == 0 {
-            if is_due && let Err(why) = self.take_snapshot(name, schedule::name_at(now), Origin::Schedule, None, None).await {
+            if is_due
+                && let Err(why) = self
+                    .take_snapshot(name, schedule::name_at(now), Origin::Schedule, None, None)
+                    .await
+            {
                 // The command that sets a schedule follows it too, and may have come first.
-                return if periods.is_due(&schedule::taken(self.config().snapshots_of(id)), now) { Err(why) } else { Ok(()) };
+                return if periods.is_due(&schedule::taken(self.config().snapshots_of(id)), now) {
+                    Err(why)
+                } else {
+                    Ok(())
+                };
             }
             return Ok(());
         }
@@ -194,38 +277,83 @@ impl Node {
         }
         // The newest snapshot always stays.
         let older = schedule::own(snapshots).rev().skip(1).map(|own| own.number);
-        let candidates = VecSet::from_iter(older.filter(|number| !config.retention_of(id).holds(*number)));
+        let candidates =
+            VecSet::from_iter(older.filter(|number| !config.retention_of(id).holds(*number)));
         if !may_delete || usage.is_partial || candidates.is_empty() {
             bail!("less than 5 % of the space is free: it pauses");
         }
-        let held = fs.held(&mut |_, _, _| {}).await.context(|| "cannot count the blocks of the snapshots".into())?;
+        let held = fs
+            .held(&mut |_, _, _| {})
+            .await
+            .context(|| "cannot count the blocks of the snapshots".into())?;
         // The count can take long, and users may have made space meanwhile.
-        let lack = lack.min(SpaceUse::of(fs.disk().usage().await.context(|| "the free space is unknown".into())?).lack());
-        let Some(chosen) = schedule::sacrifice(&candidates, |numbers| held.freed_by(numbers, snapshots) * BLOCK >= lack) else {
-            bail!("less than 5 % of the space is free, and its snapshots hold too little to change that: it pauses");
+        let lack = lack.min(
+            SpaceUse::of(
+                fs.disk()
+                    .usage()
+                    .await
+                    .context(|| "the free space is unknown".into())?,
+            )
+            .lack(),
+        );
+        let Some(chosen) = schedule::sacrifice(&candidates, |numbers| {
+            held.freed_by(numbers, snapshots) * BLOCK >= lack
+        }) else {
+            bail!(
+                "less than 5 % of the space is free, and its snapshots hold too little to change \
+                 that: it pauses"
+            );
         };
-        self.delete_aloud(id, chosen, true, |list| format!("{name} lacks space, so its schedule deletes snapshot {list}")).await
+        self.delete_aloud(id, chosen, true, |list| {
+            format!("{name} lacks space, so its schedule deletes snapshot {list}")
+        })
+        .await
     }
 
     /// Runs the jobs until the node stops.
     pub(crate) async fn tend_snapshots(self: Arc<Self>) {
-        if self.cluster.view().wait_for(|view| view.config.level >= Level::SNAPSHOTS).await.is_err() {
+        if self
+            .cluster
+            .view()
+            .wait_for(|view| view.config.level >= Level::SNAPSHOTS)
+            .await
+            .is_err()
+        {
             return;
         }
         let (mut tasks, mut running, mut failing) = (JoinSet::new(), VecSet::new(), VecMap::new());
         loop {
             let config = self.config();
-            for (id, info) in config.filesystems.iter().filter(|_| self.cluster.lease_valid()) {
-                for job in Job::ALL.into_iter().filter(|job| job.is_due(&self, &config, *id) && running.insert((*id, *job))) {
+            for (id, info) in config
+                .filesystems
+                .iter()
+                .filter(|_| self.cluster.lease_valid())
+            {
+                for job in Job::ALL
+                    .into_iter()
+                    .filter(|job| job.is_due(&self, &config, *id) && running.insert((*id, *job)))
+                {
                     let (node, key, name) = (self.clone(), (*id, job), info.name.clone());
                     let last: Option<String> = failing.remove(&key);
                     tasks.spawn(async move {
                         let began = Instant::now();
-                        let failure = Box::pin(job.run(&node, &name)).await.err().map(|failure| failure.message);
+                        let failure = Box::pin(job.run(&node, &name))
+                            .await
+                            .err()
+                            .map(|failure| failure.message);
                         if let Some(why) = failure.as_ref().filter(|_| failure != last) {
-                            node.events().add(Kind::Task, true, format!("cannot {} of {name} now: {why}", job.what()));
+                            node.events().add(
+                                Kind::Task,
+                                true,
+                                format!("cannot {} of {name} now: {why}", job.what()),
+                            );
                         }
-                        sleep(if failure.is_some() { job.pause_after(began.elapsed()) } else { PAUSE }).await;
+                        sleep(if failure.is_some() {
+                            job.pause_after(began.elapsed())
+                        } else {
+                            PAUSE
+                        })
+                        .await;
                         (key, failure)
                     });
                 }
@@ -248,16 +376,38 @@ mod tests {
     #[test]
     fn only_unneeded_snapshots_expire() {
         let (mut config, id) = (crate::testing::three(), FsId(1));
-        let (all, retention) = (config.snapshots.entry(id).or_default(), config.retention.entry(id).or_default());
+        let (all, retention) = (
+            config.snapshots.entry(id).or_default(),
+            config.retention.entry(id).or_default(),
+        );
         all.replicas.insert("b".into(), Replica::default());
-        let makers =
-            [Origin::Manual, Origin::Manual, Origin::Schedule, Origin::Replication("b".into()), Origin::Replication("c".into())];
+        let makers = [
+            Origin::Manual,
+            Origin::Manual,
+            Origin::Schedule,
+            Origin::Replication("b".into()),
+            Origin::Replication("c".into()),
+        ];
         for origin in makers {
-            retention.expiries.insert(all.add(1, Title { origin, ..Title::default() }), Expiry::At(100));
+            retention.expiries.insert(
+                all.add(
+                    1,
+                    Title {
+                        origin,
+                        ..Title::default()
+                    },
+                ),
+                Expiry::At(100),
+            );
         }
         let lives = [0, 1].map(|incarnation| Life(NodeId(2), Incarnation(incarnation)));
-        retention.work.extend(lives.map(|life| (life, [(SnapshotPoint(2), Work::Mount)].into())));
-        assert_eq!([99, 100].map(|now| expired(&config, id, now)), [VecSet::new(), [SnapshotPoint(1), SnapshotPoint(5)].into()]);
+        retention
+            .work
+            .extend(lives.map(|life| (life, [(SnapshotPoint(2), Work::Mount)].into())));
+        assert_eq!(
+            [99, 100].map(|now| expired(&config, id, now)),
+            [VecSet::new(), [SnapshotPoint(1), SnapshotPoint(5)].into()]
+        );
         assert_eq!(ended_holders(&config, id), lives[..1]);
     }
 }

@@ -1,12 +1,14 @@
 //! Runs the collector by itself after a node has died or restarted.
 //!
-//! Each node sweeps the mirrors whose first copy it has, batch by batch, with long pauses. The state directory keeps its
-//! position. So a sweep reaches the end even if nodes restart more often than it takes.
+//! Each node sweeps the mirrors whose first copy it has, batch by batch, with long pauses. The
+//! state directory keeps its position. So a sweep reaches the end even if nodes restart more often
+//! than it takes.
 //!
 //! Invariants:
 //! - It works only while all copies of the file system are in sync and reachable.
 //! - After an accepted loss, it waits for the repair and for `pulsar losses ack`.
-//! - It holds the collector's token for one batch at a time. So a command's run or a repair takes precedence.
+//! - It holds the collector's token for one batch at a time. So a command's run or a repair takes
+//!   precedence.
 
 use crate::collector::TASK;
 use crate::failure::{Context, Outcome};
@@ -25,9 +27,13 @@ use tokio::time::{Instant, sleep};
 const FILE: &str = "collector.json";
 /// How often the daemon checks whether a sweep is due or can continue.
 const LOOK: Duration = Duration::from_secs(1);
-const SHARE: Share = Share { factor: 9, pause_max: Duration::from_secs(10) };
+const SHARE: Share = Share {
+    factor: 9,
+    pause_max: Duration::from_secs(10),
+};
 const SAVE_EVERY: Duration = Duration::from_secs(60);
-/// With more skipped objects, the damage needs a person. Files without a name prove none: a crash during `rm` leaves many.
+/// With more skipped objects, the damage needs a person. Files without a name prove none: a crash
+/// during `rm` leaves many.
 const SKIPPED_MAX: u64 = 1000;
 
 /// The incarnations of the nodes that are up.
@@ -57,20 +63,36 @@ impl Sweep {
     /// Begins again if the sweep has ended, and nodes have come or gone since it began.
     fn renew(&mut self, lives: &Lives) {
         if self.position.is_none() && self.lives != *lives {
-            *self = Sweep { lives: lives.clone(), position: Some(BlockNo::default()), ..Sweep::default() };
+            *self = Sweep {
+                lives: lives.clone(),
+                position: Some(BlockNo::default()),
+                ..Sweep::default()
+            };
         }
     }
 
     fn describe(&self, name: &str) -> String {
-        let Sweep { freed, rescued, skipped, .. } = self;
+        let Sweep {
+            freed,
+            rescued,
+            skipped,
+            ..
+        } = self;
         let state = match self.position {
             Some(block) => format!("is at block {block}"),
-            None if *skipped > SKIPPED_MAX => "has stopped, because it has found much damage".into(),
+            None if *skipped > SKIPPED_MAX => {
+                "has stopped, because it has found much damage".into()
+            }
             None => "has ended".into(),
         };
-        let advice = if self.needs_attention() { format!("; run 'pulsar fsck {name}'") } else { String::new() };
+        let advice = if self.needs_attention() {
+            format!("; run 'pulsar fsck {name}'")
+        } else {
+            String::new()
+        };
         format!(
-            "{name}: the automatic sweep {state}; {freed} leftovers freed, {rescued} files moved to lost+found, {skipped} skipped{advice}"
+            "{name}: the automatic sweep {state}; {freed} leftovers freed, {rescued} files moved \
+             to lost+found, {skipped} skipped{advice}"
         )
     }
 
@@ -80,29 +102,56 @@ impl Sweep {
 }
 
 pub(super) fn lives_of(config: &Config) -> Lives {
-    config.nodes.iter().filter(|(_, node)| node.up).map(|(id, node)| (*id, node.incarnation)).collect()
+    config
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.up)
+        .map(|(id, node)| (*id, node.incarnation))
+        .collect()
 }
 
 fn has_all_copies(config: &Config, fs: FsId) -> bool {
-    let mut copies = config.mirrors.values().filter(|mirror| mirror.fs == fs).flat_map(|mirror| &mirror.members);
+    let mut copies = config
+        .mirrors
+        .values()
+        .filter(|mirror| mirror.fs == fs)
+        .flat_map(|mirror| &mirror.members);
     copies.all(|copy| copy.state == MemberState::InSync && config.serves(copy.disk))
 }
 
 /// The first block at or after `from` that a node must sweep.
 fn share_from(config: &Config, fs: FsId, node: NodeId, from: BlockNo) -> Option<BlockNo> {
-    config.mirrors.range(from.mirror..).find_map(|(id, mirror)| {
-        let start = from.max(BlockNo::new(*id, 0));
-        (mirror.fs == fs && config.node_of(mirror.members.first()?.disk) == Some(node) && start.index < mirror.blocks)
-            .then_some(start)
-    })
+    config
+        .mirrors
+        .range(from.mirror..)
+        .find_map(|(id, mirror)| {
+            let start = from.max(BlockNo::new(*id, 0));
+            (mirror.fs == fs
+                && config.node_of(mirror.members.first()?.disk) == Some(node)
+                && start.index < mirror.blocks)
+                .then_some(start)
+        })
 }
 
 async fn collect_batch(node: &Node, name: &str, from: BlockNo) -> Outcome<GcReport> {
     let what = || format!("the collector cannot continue in {name}");
     let (id, fs) = node.filesystem(name).await?;
-    let _lock = fs.disk().acquire(&[(ObjectId::Task(id.0, TASK), Mode::Shared)]).await.context(what)?;
+    let _lock = fs
+        .disk()
+        .acquire(&[(ObjectId::Task(id.0, TASK), Mode::Shared)])
+        .await
+        .context(what)?;
     let fs = fs.for_purpose(sld::Purpose::Upkeep);
-    fs.collect(GcOptions { from: Some(from), is_automatic: true, dry_run: false }, &mut |_| false).await.context(what)
+    fs.collect(
+        GcOptions {
+            from: Some(from),
+            is_automatic: true,
+            dry_run: false,
+        },
+        &mut |_| false,
+    )
+    .await
+    .context(what)
 }
 
 /// Continues a sweep by one batch. Returns whether the sweep has ended.
@@ -120,22 +169,37 @@ async fn advance(node: &Node, name: &str, sweep: &mut Sweep, from: Option<BlockN
         }
     }
     if sweep.position.is_none() && sweep.freed + sweep.rescued + sweep.skipped > 0 {
-        node.events().add(Kind::Task, sweep.needs_attention(), format!("collector: {}", sweep.describe(name)));
+        node.events().add(
+            Kind::Task,
+            sweep.needs_attention(),
+            format!("collector: {}", sweep.describe(name)),
+        );
     }
-    node.collector().sweeps.lock().insert(name.into(), sweep.describe(name));
+    node.collector()
+        .sweeps
+        .lock()
+        .insert(name.into(), sweep.describe(name));
     pace.rest().await;
     sweep.position.is_none()
 }
 
 async fn save(node: &Node, sweeps: &VecMap<FsId, Sweep>) {
-    if let Err(error) = node.host.write(FILE, serde_json::to_vec(sweeps).unwrap_or_default()).await {
-        tracing::warn!("cannot write {FILE} in the state directory, so the collector may repeat some work: {error}");
+    if let Err(error) = node
+        .host
+        .write(FILE, serde_json::to_vec(sweeps).unwrap_or_default())
+        .await
+    {
+        tracing::warn!(
+            "cannot write {FILE} in the state directory, so the collector may repeat some work: \
+             {error}"
+        );
     }
 }
 
 /// Sweeps until the node stops. It works only after no node has come or gone for `quiet`.
 pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
-    let mut sweeps: VecMap<FsId, Sweep> = serde_json::from_slice(&node.host.read(FILE).unwrap_or_default()).unwrap_or_default();
+    let mut sweeps: VecMap<FsId, Sweep> =
+        serde_json::from_slice(&node.host.read(FILE).unwrap_or_default()).unwrap_or_default();
     let (mut lives, mut changed, mut saved) = (Lives::new(), Instant::now(), Instant::now());
     loop {
         let config = node.config();
@@ -143,7 +207,11 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
             (lives, changed) = (lives_of(&config), Instant::now());
         }
         let mut is_idle = true;
-        for (id, info) in config.filesystems.iter().filter(|(id, info)| info.formatted && has_all_copies(&config, **id)) {
+        for (id, info) in config
+            .filesystems
+            .iter()
+            .filter(|(id, info)| info.formatted && has_all_copies(&config, **id))
+        {
             if changed.elapsed() < quiet || !node.cluster().lease_valid() {
                 break;
             }
@@ -152,7 +220,9 @@ pub(crate) async fn run(node: Arc<Node>, quiet: Duration) {
             }
             let sweep = sweeps.entry(*id).or_default();
             sweep.renew(&lives);
-            let Some(position) = sweep.position else { continue };
+            let Some(position) = sweep.position else {
+                continue;
+            };
             is_idle = false;
             let from = share_from(&config, *id, node.cluster().local(), position);
             if advance(&node, &info.name, sweep, from).await || saved.elapsed() > SAVE_EVERY {
@@ -178,7 +248,11 @@ mod tests {
         for (id, mirror) in &config.mirrors {
             let start = BlockNo::new(*id, 5);
             assert_eq!(
-                config.nodes.keys().filter(|node| share_from(&config, mirror.fs, **node, start) == Some(start)).count(),
+                config
+                    .nodes
+                    .keys()
+                    .filter(|node| share_from(&config, mirror.fs, **node, start) == Some(start))
+                    .count(),
                 1
             );
         }
@@ -189,8 +263,12 @@ mod tests {
         let lives = |incarnation| Lives::from([(NodeId(1), Incarnation(incarnation))]);
         let (mut sweep, next) = (Sweep::default(), Some(BlockNo::new(MirrorId(1), 7)));
         sweep.renew(&lives(1));
-        sweep.add(&GcReport { next, ..GcReport::default() });
-        let mut sweep: Sweep = serde_json::from_slice(&serde_json::to_vec(&sweep).unwrap()).unwrap();
+        sweep.add(&GcReport {
+            next,
+            ..GcReport::default()
+        });
+        let mut sweep: Sweep =
+            serde_json::from_slice(&serde_json::to_vec(&sweep).unwrap()).unwrap();
         for expected in [next, Some(BlockNo::default()), None] {
             sweep.renew(&lives(2));
             assert_eq!(sweep.position, expected);
@@ -201,9 +279,17 @@ mod tests {
     #[test]
     fn only_damage_stops_it() {
         let (mut sweep, next) = (Sweep::default(), Some(BlockNo::default()));
-        sweep.add(&GcReport { rescued: 100_000, next, ..GcReport::default() });
+        sweep.add(&GcReport {
+            rescued: 100_000,
+            next,
+            ..GcReport::default()
+        });
         assert!(sweep.position.is_some() && !sweep.needs_attention());
-        sweep.add(&GcReport { skipped: SKIPPED_MAX + 1, next, ..GcReport::default() });
+        sweep.add(&GcReport {
+            skipped: SKIPPED_MAX + 1,
+            next,
+            ..GcReport::default()
+        });
         assert!(sweep.position.is_none() && sweep.needs_attention());
     }
 }

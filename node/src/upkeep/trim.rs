@@ -1,6 +1,7 @@
 //! Gives empty mirrors back to the pool: regularly, for `fs trim`, and for a lower limit.
 //!
-//! Excludes: the proof that a mirror is empty (`sld`), and how many a file system keeps (`cluster`).
+//! Excludes: the proof that a mirror is empty (`sld`), and how many a file system keeps
+//! (`cluster`).
 
 use crate::failure::{Context, Outcome, bail};
 use crate::node::{Node, find_fs};
@@ -15,7 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval between two searches. Only mirrors that both find empty go back, because programs often refill them at once.
+/// The interval between two searches. Only mirrors that both find empty go back, because programs
+/// often refill them at once.
 const LOOK: Duration = Duration::from_secs(10);
 /// How often a command starts again after another change has ended the revision.
 const TRIES: u32 = 5;
@@ -33,23 +35,41 @@ fn name_of(config: &Config, fs: FsId) -> &str {
 impl Node {
     async fn collect_promises(&self, promise: Promise) -> VecMap<NodeId, Mirrors> {
         let config = self.config();
-        let mut answers: BTreeMap<String, _> = self.ask_all::<PromiseReply>(promise).await.into_iter().collect();
-        config.nodes.iter().filter_map(|(id, node)| Some((*id, answers.remove(&node.name)??.idle?))).collect()
+        let mut answers: BTreeMap<String, _> = self
+            .ask_all::<PromiseReply>(promise)
+            .await
+            .into_iter()
+            .collect();
+        config
+            .nodes
+            .iter()
+            .filter_map(|(id, node)| Some((*id, answers.remove(&node.name)??.idle?)))
+            .collect()
     }
 
     /// Releases those of the mirrors that are empty. Returns the number of their blocks.
     async fn release(&self, fs: FsId, mirrors: &Mirrors) -> Result<u64, ReleaseError> {
         let before = self.config();
-        let blocks =
-            before.blocks_in(&self.sld().disk(fs).release(mirrors, &|promise| Box::pin(self.collect_promises(promise))).await?);
+        let blocks = before.blocks_in(
+            &self
+                .sld()
+                .disk(fs)
+                .release(mirrors, &|promise| Box::pin(self.collect_promises(promise)))
+                .await?,
+        );
         if blocks > 0 {
-            let text = format!("file system {} gave {} back to the pool", name_of(&before, fs), shown(blocks));
+            let text = format!(
+                "file system {} gave {} back to the pool",
+                name_of(&before, fs),
+                shown(blocks)
+            );
             self.events().add(Kind::Task, false, text);
         }
         Ok(blocks)
     }
 
-    /// Trims the pooled file systems until the node stops. The node with the lowest id does this for the cluster.
+    /// Trims the pooled file systems until the node stops. The node with the lowest id does this
+    /// for the cluster.
     pub(crate) async fn trim_regularly(self: Arc<Self>) {
         let mut earlier = Mirrors::new();
         loop {
@@ -59,10 +79,15 @@ impl Node {
             if !(is_mine && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
                 continue;
             }
-            for fs in
-                config.filesystems.keys().copied().filter(|fs| !self.keeps_remains(*fs) && !config.releasable(*fs).is_empty())
+            for fs in config
+                .filesystems
+                .keys()
+                .copied()
+                .filter(|fs| !self.keeps_remains(*fs) && !config.releasable(*fs).is_empty())
             {
-                let Ok(empty) = self.sld().disk(fs).empty_mirrors().await else { continue };
+                let Ok(empty) = self.sld().disk(fs).empty_mirrors().await else {
+                    continue;
+                };
                 let mirrors = self.config().dispensable(fs, &empty & &before);
                 earlier.extend(empty);
                 if !mirrors.is_empty()
@@ -85,7 +110,12 @@ impl Node {
         self.finish_removals().await;
         let mut tries = 1;
         loop {
-            let empty = self.sld().disk(fs).empty_mirrors().await.context(|| what.clone())?;
+            let empty = self
+                .sld()
+                .disk(fs)
+                .empty_mirrors()
+                .await
+                .context(|| what.clone())?;
             if dry_run {
                 return Ok(self.config().blocks_in(&empty));
             }
@@ -97,7 +127,8 @@ impl Node {
         }
     }
 
-    /// Frees the files that programs have just removed on this node. Other nodes do that by themselves within seconds.
+    /// Frees the files that programs have just removed on this node. Other nodes do that by
+    /// themselves within seconds.
     async fn finish_removals(&self) {
         for fs in self.opened() {
             fs.free_removed().await;
@@ -110,37 +141,76 @@ impl Node {
         self.until_member().await?;
         let fs = find_fs(&self.config(), name)?;
         if self.config().limit_of(fs).is_none() {
-            bail!("{name} has reserved its space; 'pulsar fs set {name} limit=none' lets it share the pool");
+            bail!(
+                "{name} has reserved its space; 'pulsar fs set {name} limit=none' lets it share \
+                 the pool"
+            );
         }
         let blocks = self.trim(fs, dry_run).await?;
-        let (size, reserve, given) = (shown(self.config().size_of(fs)), self.config().reserve_of(fs), shown(blocks));
+        let (size, reserve, given) = (
+            shown(self.config().size_of(fs)),
+            self.config().reserve_of(fs),
+            shown(blocks),
+        );
         Ok(match blocks {
-            0 if reserve > 0 => format!("file system {name} keeps its {size}, with a reserve of {}", shown(reserve)),
-            0 => format!("file system {name} keeps its {size}: each of its mirrors is in use, or has a copy to update"),
-            _ if dry_run => format!("file system {name} would give {given} of its {size} back to the pool"),
-            _ => format!("file system {name} gave {given} back to the pool, and keeps {size}; recent removals can free more"),
+            0 if reserve > 0 => format!(
+                "file system {name} keeps its {size}, with a reserve of {}",
+                shown(reserve)
+            ),
+            0 => format!(
+                "file system {name} keeps its {size}: each of its mirrors is in use, or has a \
+                 copy to update"
+            ),
+            _ if dry_run => {
+                format!("file system {name} would give {given} of its {size} back to the pool")
+            }
+            _ => format!(
+                "file system {name} gave {given} back to the pool, and keeps {size}; recent \
+                 removals can free more"
+            ),
         })
     }
 
-    /// Trims a file system that is larger than a new limit in blocks, and describes the result. Returns `None` if it fits.
-    pub(crate) async fn trim_to(&self, fs: FsId, limit: u64, dry_run: bool) -> Outcome<Option<String>> {
+    /// Trims a file system that is larger than a new limit in blocks, and describes the result.
+    /// Returns `None` if it fits.
+    pub(crate) async fn trim_to(
+        &self,
+        fs: FsId,
+        limit: u64,
+        dry_run: bool,
+    ) -> Outcome<Option<String>> {
         let config = self.config();
-        let (name, size, limit) = (name_of(&config, fs), config.size_of(fs), limit.next_multiple_of(REGION_BLOCKS.into()));
+        let (name, size, limit) = (
+            name_of(&config, fs),
+            config.size_of(fs),
+            limit.next_multiple_of(REGION_BLOCKS.into()),
+        );
         if size <= limit {
             return Ok(None);
         }
         if config.reserve_of(fs) > limit {
             let reserve = shown(config.reserve_of(fs));
-            bail!("{name} has reserved {reserve}; run 'pulsar fs set {name} reserve=none' first, so that it can shrink");
+            bail!(
+                "{name} has reserved {reserve}; run 'pulsar fs set {name} reserve=none' first, so \
+                 that it can shrink"
+            );
         }
         let blocks = self.trim(fs, dry_run).await?;
-        let kept = self.config().size_of(fs).saturating_sub(if dry_run { blocks } else { 0 });
+        let kept = self
+            .config()
+            .size_of(fs)
+            .saturating_sub(if dry_run { blocks } else { 0 });
         if kept > limit {
             let kept = shown(kept);
             bail!(
-                "{name} cannot shrink below {kept}, because files use each of its mirrors; choose at least that, or remove files"
+                "{name} cannot shrink below {kept}, because files use each of its mirrors; choose \
+                 at least that, or remove files"
             );
         }
-        Ok(Some(format!("{name} {} {} back to the pool", if dry_run { "would give" } else { "gave" }, shown(blocks))))
+        Ok(Some(format!(
+            "{name} {} {} back to the pool",
+            if dry_run { "would give" } else { "gave" },
+            shown(blocks)
+        )))
     }
 }

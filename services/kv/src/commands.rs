@@ -39,7 +39,10 @@ impl Call<'_> {
     }
 
     fn key(&self, word: usize) -> Key {
-        Key { db: self.db, name: self.words[word].clone() }
+        Key {
+            db: self.db,
+            name: self.words[word].clone(),
+        }
     }
 
     fn exists(&self, word: usize) -> bool {
@@ -48,7 +51,10 @@ impl Call<'_> {
 
     /// The value of a key, if `pick` accepts its type.
     fn typed<T>(&self, word: usize, pick: fn(&Value) -> Option<&T>) -> Outcome<Option<&T>> {
-        self.table().get(&self.key(word)).map(|entry| pick(&entry.value).ok_or(WRONG_TYPE)).transpose()
+        self.table()
+            .get(&self.key(word))
+            .map(|entry| pick(&entry.value).ok_or(WRONG_TYPE))
+            .transpose()
     }
 
     fn apply(&mut self, effect: Effect) {
@@ -65,17 +71,27 @@ pub(crate) fn is(word: &[u8], name: &str) -> bool {
 }
 
 pub(crate) fn wrong_arity(name: &str) -> Reply {
-    Reply::error(format!("ERR wrong number of arguments for '{name}' command"))
+    Reply::error(format!(
+        "ERR wrong number of arguments for '{name}' command"
+    ))
 }
 
 pub(crate) fn unknown_subcommand(words: &[Bytes]) -> Reply {
-    Reply::error(format!("ERR unknown subcommand '{}' of {}", excerpt(&words[1]), excerpt(&words[0]).to_uppercase()))
+    Reply::error(format!(
+        "ERR unknown subcommand '{}' of {}",
+        excerpt(&words[1]),
+        excerpt(&words[0]).to_uppercase()
+    ))
 }
 
 /// Checks the number of words. A negative arity is a least number.
 pub(crate) fn check_arity(name: &str, arity: i8, words: &[Bytes]) -> Outcome<()> {
     let least = usize::from(arity.unsigned_abs());
-    if words.len() == least || arity < 0 && words.len() > least { Ok(()) } else { Err(wrong_arity(name)) }
+    if words.len() == least || arity < 0 && words.len() > least {
+        Ok(())
+    } else {
+        Err(wrong_arity(name))
+    }
 }
 
 /// How much a command may change the table.
@@ -144,13 +160,22 @@ impl Spec {
         let name = words.first().map_or(&[][..], |name| name);
         let lower = || name.iter().map(u8::to_ascii_lowercase);
         let Ok(at) = ALL.binary_search_by(|spec| spec.name.bytes().cmp(lower())) else {
-            let start: String = words.iter().skip(1).take(3).map(|word| format!("'{}' ", excerpt(word))).collect();
-            return Err(Reply::error(format!("ERR unknown command '{}', with args beginning with: {start}", excerpt(name))));
+            let start: String = words
+                .iter()
+                .skip(1)
+                .take(3)
+                .map(|word| format!("'{}' ", excerpt(word)))
+                .collect();
+            return Err(Reply::error(format!(
+                "ERR unknown command '{}', with args beginning with: {start}",
+                excerpt(name)
+            )));
         };
         check_arity(ALL[at].name, ALL[at].arity, words).map(|()| &ALL[at])
     }
 
-    /// The first and the last word that are keys, and the step between them, as `COMMAND` reports them. The last word is -1.
+    /// The first and the last word that are keys, and the step between them, as `COMMAND` reports
+    /// them. The last word is -1.
     pub(crate) fn key_places(&self) -> [i64; 3] {
         match self.reach {
             Reach::Nothing | Reach::Everything(_) | Reach::Cursor | Reach::Counted => [0, 0, 0],
@@ -163,16 +188,32 @@ impl Spec {
 
     pub(crate) fn keys<'a>(&self, words: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
         let (places, step) = match self.key_places() {
-            _ if self.reach == Reach::Counted => (3..numbers::count(&words[2]).unwrap_or(0).saturating_add(3), 1),
+            _ if self.reach == Reach::Counted => (
+                3..numbers::count(&words[2]).unwrap_or(0).saturating_add(3),
+                1,
+            ),
             [0, ..] => (0..0, 1),
-            [_, last, step] => (1..last.rem_euclid(words.len() as i64) as usize + 1, step as usize),
+            [_, last, step] => (
+                1..last.rem_euclid(words.len() as i64) as usize + 1,
+                step as usize,
+            ),
         };
-        words.iter().take(places.end).skip(places.start).step_by(step)
+        words
+            .iter()
+            .take(places.end)
+            .skip(places.start)
+            .step_by(step)
     }
 }
 
 const fn plain(name: &'static str, arity: i8, access: Access, reach: Reach, run: Run) -> Spec {
-    Spec { name, arity, access, reach, body: Body::Plain(run) }
+    Spec {
+        name,
+        arity,
+        access,
+        reach,
+        body: Body::Plain(run),
+    }
 }
 
 /// A command with one key.
@@ -181,12 +222,24 @@ const fn one(name: &'static str, arity: i8, access: Access, run: Run) -> Spec {
 }
 
 const fn blocking(name: &'static str, arity: i8, reach: Reach, run: Run) -> Spec {
-    Spec { name, arity, access: Access::Shrinks, reach, body: Body::Blocking(run) }
+    Spec {
+        name,
+        arity,
+        access: Access::Shrinks,
+        reach,
+        body: Body::Blocking(run),
+    }
 }
 
 /// Each command of a script has its own check of the memory.
 const fn script(name: &'static str, arity: i8, reach: Reach) -> Spec {
-    Spec { name, arity, access: Access::Reads, reach, body: Body::Script }
+    Spec {
+        name,
+        arity,
+        access: Access::Reads,
+        reach,
+        body: Body::Script,
+    }
 }
 
 /// In the order of their names.
@@ -197,21 +250,47 @@ pub(crate) static ALL: &[Spec] = {
     &[
         one("append", 3, Grows, strings::append),
         blocking("blmove", 6, Reach::First(2), lists::move_item),
-        blocking("blpop", -3, Reach::AllButLast, |call| lists::pop_first(call, Left)),
-        blocking("brpop", -3, Reach::AllButLast, |call| lists::pop_first(call, Right)),
-        blocking("brpoplpush", 4, Reach::First(2), |call| lists::transfer(call, Right, Left)),
-        plain("dbsize", 1, Reads, Reach::Everything(Merge::Sum), keys::count),
+        blocking("blpop", -3, Reach::AllButLast, |call| {
+            lists::pop_first(call, Left)
+        }),
+        blocking("brpop", -3, Reach::AllButLast, |call| {
+            lists::pop_first(call, Right)
+        }),
+        blocking("brpoplpush", 4, Reach::First(2), |call| {
+            lists::transfer(call, Right, Left)
+        }),
+        plain(
+            "dbsize",
+            1,
+            Reads,
+            Reach::Everything(Merge::Sum),
+            keys::count,
+        ),
         one("decr", 2, Grows, |call| strings::add(call, -1)),
         one("decrby", 3, Grows, strings::subtract),
         plain("del", -2, Shrinks, Reach::Each(Merge::Sum), keys::remove),
-        plain("echo", 2, Reads, Reach::Nothing, |call| Ok(Reply::Bulk(call.words[1].clone()))),
+        plain("echo", 2, Reads, Reach::Nothing, |call| {
+            Ok(Reply::Bulk(call.words[1].clone()))
+        }),
         script("eval", -3, Reach::Counted),
         script("evalsha", -3, Reach::Counted),
         plain("exists", -2, Reads, Reach::Each(Merge::Sum), keys::exist),
         one("expire", -3, Shrinks, |call| keys::expire(call, In)),
         one("expireat", -3, Shrinks, |call| keys::expire(call, At)),
-        plain("flushall", -1, Shrinks, Reach::Everything(Merge::Agree), |call| keys::flush(call, None)),
-        plain("flushdb", -1, Shrinks, Reach::Everything(Merge::Agree), |call| keys::flush(call, Some(call.db))),
+        plain(
+            "flushall",
+            -1,
+            Shrinks,
+            Reach::Everything(Merge::Agree),
+            |call| keys::flush(call, None),
+        ),
+        plain(
+            "flushdb",
+            -1,
+            Shrinks,
+            Reach::Everything(Merge::Agree),
+            |call| keys::flush(call, Some(call.db)),
+        ),
         one("get", 2, Reads, strings::get),
         one("getdel", 2, Shrinks, strings::take),
         one("getex", -2, Shrinks, strings::get_and_expire),
@@ -224,15 +303,25 @@ pub(crate) static ALL: &[Spec] = {
         one("hkeys", 2, Reads, hashes::names),
         one("hlen", 2, Reads, hashes::length),
         one("hmget", -3, Reads, hashes::get_many),
-        one("hmset", -4, Grows, |call| hashes::set(call).map(|_| crate::reply::OK)),
+        one("hmset", -4, Grows, |call| {
+            hashes::set(call).map(|_| crate::reply::OK)
+        }),
         one("hscan", -3, Reads, scan::fields),
         one("hset", -4, Grows, hashes::set),
         one("hsetnx", 4, Grows, hashes::set_new),
         one("hvals", 2, Reads, hashes::values),
         one("incr", 2, Grows, |call| strings::add(call, 1)),
-        one("incrby", 3, Grows, |call| strings::add(call, call.whole(2)?)),
+        one("incrby", 3, Grows, |call| {
+            strings::add(call, call.whole(2)?)
+        }),
         one("incrbyfloat", 3, Grows, strings::add_fraction),
-        plain("keys", 2, Reads, Reach::Everything(Merge::Join), scan::all_keys),
+        plain(
+            "keys",
+            2,
+            Reads,
+            Reach::Everything(Merge::Join),
+            scan::all_keys,
+        ),
         one("lindex", 3, Reads, lists::item),
         one("llen", 2, Reads, lists::length),
         plain("lmove", 5, Shrinks, Reach::First(2), lists::move_item),
@@ -241,7 +330,13 @@ pub(crate) static ALL: &[Spec] = {
         one("lrange", 4, Reads, lists::range),
         one("lrem", 4, Shrinks, lists::remove),
         one("ltrim", 4, Shrinks, lists::trim),
-        plain("mget", -2, Reads, Reach::Each(Merge::ByKey), strings::get_many),
+        plain(
+            "mget",
+            -2,
+            Reads,
+            Reach::Each(Merge::ByKey),
+            strings::get_many,
+        ),
         plain("mset", -3, Grows, Reach::Pairs, strings::set_many),
         plain("msetnx", -3, Grows, Reach::Pairs, strings::set_many_new),
         one("persist", 2, Shrinks, keys::persist),
@@ -253,7 +348,9 @@ pub(crate) static ALL: &[Spec] = {
         plain("rename", 3, Shrinks, Reach::First(2), keys::rename),
         plain("renamenx", 3, Shrinks, Reach::First(2), keys::rename_new),
         one("rpop", -2, Shrinks, |call| lists::pop(call, Right)),
-        plain("rpoplpush", 3, Shrinks, Reach::First(2), |call| lists::transfer(call, Right, Left)),
+        plain("rpoplpush", 3, Shrinks, Reach::First(2), |call| {
+            lists::transfer(call, Right, Left)
+        }),
         one("rpush", -3, Grows, |call| lists::push(call, Right)),
         one("sadd", -3, Grows, sets::add),
         plain("scan", -2, Reads, Reach::Cursor, scan::keys),
@@ -284,7 +381,11 @@ fn ping(words: &[Bytes]) -> Outcome {
 }
 
 fn time(wall: i64) -> Reply {
-    Reply::Array([wall / 1000, wall % 1000 * 1000].map(|part| Reply::text(part.to_string())).into())
+    Reply::Array(
+        [wall / 1000, wall % 1000 * 1000]
+            .map(|part| Reply::text(part.to_string()))
+            .into(),
+    )
 }
 
 #[cfg(test)]

@@ -5,18 +5,30 @@ use crate::{Protocol, Reply};
 use bytes::{Bytes, BytesMut};
 
 fn command(out: &mut BytesMut, name: &'static str, words: impl IntoIterator<Item = Bytes>) {
-    Reply::Array([name.into()].into_iter().chain(words).map(Reply::Bulk).collect()).encode(Protocol::Resp2, out);
+    Reply::Array(
+        [name.into()]
+            .into_iter()
+            .chain(words)
+            .map(Reply::Bulk)
+            .collect(),
+    )
+    .encode(Protocol::Resp2, out);
 }
 
 impl Snapshot {
-    /// The commands that make these keys in another store, or in Redis. They replace keys of the same names.
+    /// The commands that make these keys in another store, or in Redis. They replace keys of the
+    /// same names.
     pub fn export(&self) -> impl Iterator<Item = BytesMut> + Send {
-        let left = |deadline: Millis| Bytes::from(deadline.0.saturating_sub(self.now.0).max(1).to_string());
+        let left = |deadline: Millis| {
+            Bytes::from(deadline.0.saturating_sub(self.now.0).max(1).to_string())
+        };
         let mut last = None;
         self.effects().filter_map(move |effect| {
             let (name, key, words) = match effect {
                 Effect::Set(key, text, None) => ("SET", key, vec![text]),
-                Effect::Set(key, text, Some(deadline)) => ("SET", key, vec![text, "PX".into(), left(deadline)]),
+                Effect::Set(key, text, Some(deadline)) => {
+                    ("SET", key, vec![text, "PX".into(), left(deadline)])
+                }
                 Effect::Append(key, text) => ("APPEND", key, vec![text]),
                 Effect::Deadline(key, Some(deadline)) => ("PEXPIRE", key, vec![left(deadline)]),
                 Effect::SetFields(key, words) => ("HSET", key, words),

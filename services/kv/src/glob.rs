@@ -17,21 +17,40 @@ pub(crate) struct Glob<'a> {
 }
 
 impl<'a> Glob<'a> {
-    pub(crate) const ALL: Glob<'static> = Glob { pattern: b"*", steps_left: STEPS };
+    pub(crate) const ALL: Glob<'static> = Glob {
+        pattern: b"*",
+        steps_left: STEPS,
+    };
 
     pub(crate) fn new(pattern: &'a [u8]) -> Outcome<Glob<'a>> {
         if pattern.iter().filter(|byte| **byte == b'*').count() > STARS_MAX {
-            return Ok(Glob { pattern: b"[]", steps_left: STEPS });
+            return Ok(Glob {
+                pattern: b"[]",
+                steps_left: STEPS,
+            });
         }
         if pattern.len() > BYTES_MAX {
-            return Err(Reply::error(format!("ERR a pattern may have at most {BYTES_MAX} bytes")));
+            return Err(Reply::error(format!(
+                "ERR a pattern may have at most {BYTES_MAX} bytes"
+            )));
         }
-        Ok(Glob { pattern, steps_left: STEPS })
+        Ok(Glob {
+            pattern,
+            steps_left: STEPS,
+        })
     }
 
     /// Keeps the items whose names match.
-    pub(crate) fn select<T>(&mut self, items: impl IntoIterator<Item = T>, name: impl Fn(&T) -> &[u8]) -> Outcome<Vec<T>> {
-        let choose = |item| self.matches(name(&item)).map(|matches| matches.then_some(item)).transpose();
+    pub(crate) fn select<T>(
+        &mut self,
+        items: impl IntoIterator<Item = T>,
+        name: impl Fn(&T) -> &[u8],
+    ) -> Outcome<Vec<T>> {
+        let choose = |item| {
+            self.matches(name(&item))
+                .map(|matches| matches.then_some(item))
+                .transpose()
+        };
         items.into_iter().filter_map(choose).collect()
     }
 
@@ -52,11 +71,17 @@ impl<'a> Glob<'a> {
                     (pattern.len() - rest.len(), fits.then_some((rest, tail)))
                 }
             };
-            let too_slow = || Reply::error("ERR this pattern takes too long on these names; use a simpler one, or SCAN");
+            let too_slow = || {
+                Reply::error(
+                    "ERR this pattern takes too long on these names; use a simpler one, or SCAN",
+                )
+            };
             self.steps_left = self.steps_left.checked_sub(steps).ok_or_else(too_slow)?;
             match (rests, star) {
                 (Some(rests), _) => (pattern, name) = rests,
-                (None, Some((rest, [_, tail @ ..]))) => (pattern, name, star) = (rest, tail, Some((rest, tail))),
+                (None, Some((rest, [_, tail @ ..]))) => {
+                    (pattern, name, star) = (rest, tail, Some((rest, tail)))
+                }
                 (None, _) => return Ok(false),
             }
         }
@@ -80,7 +105,10 @@ fn step(pattern: &[u8], byte: u8) -> (bool, &[u8]) {
             [from, b'-', to, rest @ ..] => (from, to, rest),
             [own, rest @ ..] => (own, own, rest),
         };
-        (is_found, class) = (is_found || (from.min(to)..=from.max(to)).contains(&&byte), rest);
+        (is_found, class) = (
+            is_found || (from.min(to)..=from.max(to)).contains(&&byte),
+            rest,
+        );
     }
 }
 
@@ -90,9 +118,27 @@ mod tests {
 
     #[test]
     fn patterns_match_without_endless_attempts() {
-        let matches = |pattern: &str, name: &str| Glob::new(pattern.as_bytes()).unwrap().matches(name.as_bytes()).unwrap();
-        assert!(matches("h?l*o", "hello") && matches("h[a-e]l[^x]o", "hello") && matches("a\\*", "a*") && matches("**", ""));
-        assert!(!matches("h[^e]llo", "hello") && !matches("a\\*", "ab") && !matches("a", "ab") && !matches("?", ""));
-        assert!(!matches(&format!("{}b", "a*".repeat(100)), &"a".repeat(10_000)));
+        let matches = |pattern: &str, name: &str| {
+            Glob::new(pattern.as_bytes())
+                .unwrap()
+                .matches(name.as_bytes())
+                .unwrap()
+        };
+        assert!(
+            matches("h?l*o", "hello")
+                && matches("h[a-e]l[^x]o", "hello")
+                && matches("a\\*", "a*")
+                && matches("**", "")
+        );
+        assert!(
+            !matches("h[^e]llo", "hello")
+                && !matches("a\\*", "ab")
+                && !matches("a", "ab")
+                && !matches("?", "")
+        );
+        assert!(!matches(
+            &format!("{}b", "a*".repeat(100)),
+            &"a".repeat(10_000)
+        ));
     }
 }

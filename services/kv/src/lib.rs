@@ -2,9 +2,10 @@
 //!
 //! A *store* has a fixed number of *partitions*, and each key belongs to one.
 //!
-//! - A [`Session`] serves one client on any node. It turns the client's commands into [`Request`]s for the partitions.
-//! - A [`Partition`] carries requests out in memory. It changes its table only through [`Effect`]s, which its owner logs. So a
-//!   replay of the log runs no command and no script.
+//! - A [`Session`] serves one client on any node. It turns the client's commands into [`Request`]s
+//!   for the partitions.
+//! - A [`Partition`] carries requests out in memory. It changes its table only through [`Effect`]s,
+//!   which its owner logs. So a replay of the log runs no command and no script.
 //! - [`script`] runs Lua for a partition, in another process.
 
 mod commands;

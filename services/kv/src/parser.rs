@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A command beyond the limit is refused when its lengths arrive, before its data.
-//! - The parser never recurses, and looks at each byte a bounded number of times, however the bytes arrive.
+//! - The parser never recurses, and looks at each byte a bounded number of times, however the bytes
+//!   arrive.
 
 use crate::numbers::integer;
 use bytes::{Buf, Bytes, BytesMut};
@@ -40,25 +41,47 @@ impl Parser {
     /// Takes the next command out of `input`. `None` if it is not complete yet.
     ///
     /// # Errors
-    /// If the input breaks the protocol, or the command exceeds `limit`. The connection must end then.
-    pub fn next(&mut self, input: &mut BytesMut, limit: usize) -> Result<Option<Vec<Bytes>>, String> {
+    /// If the input breaks the protocol, or the command exceeds `limit`. The connection must end
+    /// then.
+    pub fn next(
+        &mut self,
+        input: &mut BytesMut,
+        limit: usize,
+    ) -> Result<Option<Vec<Bytes>>, String> {
         while self.missing == 0 {
-            let Some(&first) = input.first() else { return Ok(None) };
+            let Some(&first) = input.first() else {
+                return Ok(None);
+            };
             if first != b'*' {
-                let Some(line) = self.line(input, LINE_BYTES_MAX.min(limit), "too big inline request")? else { return Ok(None) };
+                let Some(line) =
+                    self.line(input, LINE_BYTES_MAX.min(limit), "too big inline request")?
+                else {
+                    return Ok(None);
+                };
                 match split(&line).ok_or("unbalanced quotes in request")? {
                     words if words.is_empty() => continue,
                     words => return Ok(Some(words)),
                 }
             }
-            let Some(line) = self.line(input, LENGTH_BYTES_MAX, "invalid multibulk length")? else { return Ok(None) };
-            self.missing = usize::try_from(integer(&line[1..]).ok_or("invalid multibulk length")?).unwrap_or(0);
+            let Some(line) = self.line(input, LENGTH_BYTES_MAX, "invalid multibulk length")? else {
+                return Ok(None);
+            };
+            self.missing = usize::try_from(integer(&line[1..]).ok_or("invalid multibulk length")?)
+                .unwrap_or(0);
             self.size = 0;
-            self.grow(self.missing.saturating_mul(WORD_BYTES_MIN), limit, "invalid multibulk length")?;
+            self.grow(
+                self.missing.saturating_mul(WORD_BYTES_MIN),
+                limit,
+                "invalid multibulk length",
+            )?;
         }
         while self.missing > 0 {
-            let Some(length) = self.next_length(input, limit)? else { return Ok(None) };
-            let Some(end) = input.get(length..length + 2) else { return Ok(None) };
+            let Some(length) = self.next_length(input, limit)? else {
+                return Ok(None);
+            };
+            let Some(end) = input.get(length..length + 2) else {
+                return Ok(None);
+            };
             if end != b"\r\n" {
                 return Err("a value is longer than its length says".into());
             }
@@ -80,8 +103,12 @@ impl Parser {
             if let Some(other) = input.first().filter(|first| **first != b'$') {
                 return Err(format!("expected '$', got '{}'", other.escape_ascii()));
             }
-            let Some(line) = self.line(input, LENGTH_BYTES_MAX, "invalid bulk length")? else { return Ok(None) };
-            let length = integer(&line[1..]).and_then(|length| usize::try_from(length).ok()).ok_or("invalid bulk length")?;
+            let Some(line) = self.line(input, LENGTH_BYTES_MAX, "invalid bulk length")? else {
+                return Ok(None);
+            };
+            let length = integer(&line[1..])
+                .and_then(|length| usize::try_from(length).ok())
+                .ok_or("invalid bulk length")?;
             self.grow(length, limit, "invalid bulk length")?;
             self.length = Some(length);
         }
@@ -90,15 +117,28 @@ impl Parser {
 
     fn grow(&mut self, bytes: usize, limit: usize, what: &str) -> Result<(), String> {
         self.size = self.size.saturating_add(bytes);
-        if self.size > limit { Err(format!("{what}: a request may have at most {limit} bytes")) } else { Ok(()) }
+        if self.size > limit {
+            Err(format!("{what}: a request may have at most {limit} bytes"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Takes a line, without its end.
-    fn line(&mut self, input: &mut BytesMut, limit: usize, too_long: &str) -> Result<Option<BytesMut>, String> {
+    fn line(
+        &mut self,
+        input: &mut BytesMut,
+        limit: usize,
+        too_long: &str,
+    ) -> Result<Option<BytesMut>, String> {
         let window = input.len().min(limit);
         let Some(end) = (self.searched..window).find(|at| input[*at] == b'\n') else {
             self.searched = window;
-            return if window == limit { Err(too_long.into()) } else { Ok(None) };
+            return if window == limit {
+                Err(too_long.into())
+            } else {
+                Ok(None)
+            };
         };
         self.searched = 0;
         let mut line = input.split_to(end + 1);
@@ -126,7 +166,10 @@ fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
                     continue;
                 }
                 (Some(quote), [byte, rest @ ..]) if *byte == quote => {
-                    line = rest.first().is_none_or(u8::is_ascii_whitespace).then_some(rest)?;
+                    line = rest
+                        .first()
+                        .is_none_or(u8::is_ascii_whitespace)
+                        .then_some(rest)?;
                     break;
                 }
                 (Some(b'"'), [b'\\', rest @ ..]) => unescape(rest)?,
@@ -165,7 +208,8 @@ mod tests {
     use proptest::prelude::*;
 
     fn read(bytes: &[u8], piece: usize) -> (Vec<Vec<Bytes>>, Option<String>) {
-        let (mut parser, mut input, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
+        let (mut parser, mut input, mut commands) =
+            (Parser::default(), BytesMut::new(), Vec::new());
         for piece in bytes.chunks(piece) {
             input.extend_from_slice(piece);
             loop {
@@ -181,8 +225,14 @@ mod tests {
 
     #[test]
     fn both_forms_give_the_same_words() {
-        let (commands, error) = read(b"*0\r\n\r\n*3\r\n$1\r\na\r\n$3\r\nb\n\xff\r\n$0\r\n\r\n a \"b\\n\\xff\" ''\n", 1);
-        assert_eq!((commands.len(), &commands[0], error), (2, &commands[1], None));
+        let (commands, error) = read(
+            b"*0\r\n\r\n*3\r\n$1\r\na\r\n$3\r\nb\n\xff\r\n$0\r\n\r\n a \"b\\n\\xff\" ''\n",
+            1,
+        );
+        assert_eq!(
+            (commands.len(), &commands[0], error),
+            (2, &commands[1], None)
+        );
     }
 
     #[test]
@@ -197,7 +247,10 @@ mod tests {
             (&[b'x'; LINE_BYTES_MAX], "too big"),
         ];
         for (bytes, words) in wrong {
-            assert!(read(bytes, 7).1.is_some_and(|why| why.contains(words)), "{words}");
+            assert!(
+                read(bytes, 7).1.is_some_and(|why| why.contains(words)),
+                "{words}"
+            );
         }
     }
 

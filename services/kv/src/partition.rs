@@ -1,9 +1,10 @@
 //! Carries out the requests for one partition.
 //!
 //! Invariants:
-//! - The table changes only by effects, and [`Partition::take_effects`] returns each of them. A reply may leave when all effects
-//!   up to its request are durable.
-//! - A key's end is an effect too. So no later owner, whose clock continues from the log, shows the key again.
+//! - The table changes only by effects, and [`Partition::take_effects`] returns each of them. A
+//!   reply may leave when all effects up to its request are durable.
+//! - A key's end is an effect too. So no later owner, whose clock continues from the log, shows the
+//!   key again.
 //! - All commands of a request see one moment.
 //! - A full partition never grows. No request or script takes it far beyond its limit.
 
@@ -21,7 +22,8 @@ use tokio::time::Instant;
 const PIPELINE_BYTES: usize = 1 << 20;
 /// The size limit of the replies to one request, and of all that one script writes.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
-/// A request keeps its thread for about this time. The node's heartbeats and other clients need the thread too.
+/// A request keeps its thread for about this time. The node's heartbeats and other clients need the
+/// thread too.
 const SLICE: Duration = Duration::from_millis(10);
 /// A transaction begins no further script after this time.
 const SCRIPTS_TIME_MAX: Duration = Duration::from_secs(5);
@@ -42,7 +44,8 @@ pub struct Command {
 pub enum Work {
     /// Run at least the first of these commands, and reply to each one that has run.
     Pipeline(Vec<Command>),
-    /// Run all these commands, unless one of these keys has changed after its version. Reply as to `EXEC`.
+    /// Run all these commands, unless one of these keys has changed after its version. Reply as to
+    /// `EXEC`.
     Transaction(Vec<Command>, Vec<(Key, Version)>),
     /// Reply with the version.
     Version,
@@ -61,9 +64,15 @@ pub struct Request {
 impl Request {
     /// Whether a repetition could do harm.
     pub fn may_change(&self) -> bool {
-        let (Work::Pipeline(commands) | Work::Transaction(commands, _)) = &self.work else { return false };
-        let specs = commands.iter().filter_map(|command| Spec::of(&command.words).ok());
-        specs.into_iter().any(|spec| spec.access > Access::Reads || matches!(spec.body, Body::Script))
+        let (Work::Pipeline(commands) | Work::Transaction(commands, _)) = &self.work else {
+            return false;
+        };
+        let specs = commands
+            .iter()
+            .filter_map(|command| Spec::of(&command.words).ok());
+        specs
+            .into_iter()
+            .any(|spec| spec.access > Access::Reads || matches!(spec.body, Body::Script))
     }
 }
 
@@ -138,15 +147,26 @@ impl Partition {
 
     /// The number of clients that a key could serve after [`Work::Await`].
     pub fn items(&self, key: &Key) -> usize {
-        self.table.get(key).map_or(0, |entry| if let Value::List(items) = &entry.value { items.len() } else { 0 })
+        self.table.get(key).map_or(0, |entry| {
+            if let Value::List(items) = &entry.value {
+                items.len()
+            } else {
+                0
+            }
+        })
     }
 
-    /// Moves the clock towards `now`. Returns false if many keys have ended, so that it needs another call.
+    /// Moves the clock towards `now`. Returns false if many keys have ended, so that it needs
+    /// another call.
     pub fn advance(&mut self, now: Millis) -> bool {
         if self.free_space == LogSpace::None {
             return true;
         }
-        let last = self.table.deadlines().take_while(|deadline| *deadline < now).nth(EXPIRY_STEP);
+        let last = self
+            .table
+            .deadlines()
+            .take_while(|deadline| *deadline < now)
+            .nth(EXPIRY_STEP);
         self.now = last.map_or(now, |last| Millis(last.0 + 1)).max(self.now);
         let is_old = Duration::from_millis(self.now.0 - self.table.now().0) >= TIME_EVERY;
         let first = self.table.deadlines().next();
@@ -207,14 +227,20 @@ impl Partition {
     }
 
     /// Carries out a request. The caller must do the waiting of [`Work::Await`].
-    pub async fn perform(&mut self, Request { work, wall }: &Request, scripts: &mut dyn Interpreter) -> Vec<Reply> {
+    pub async fn perform(
+        &mut self,
+        Request { work, wall }: &Request,
+        scripts: &mut dyn Interpreter,
+    ) -> Vec<Reply> {
         let (mut replies, mut bytes, began) = (Vec::new(), 0, Instant::now());
         match work {
             Work::Await(..) => {}
             Work::Version => replies.push(Reply::count(self.table.version().0)),
             Work::Pipeline(commands) => {
                 for command in commands {
-                    let reply = self.run(command, *wall, self.allows(), REPLY_BYTES_MAX, scripts).await;
+                    let reply = self
+                        .run(command, *wall, self.allows(), REPLY_BYTES_MAX, scripts)
+                        .await;
                     bytes += reply.size();
                     replies.push(reply);
                     // The requests of other clients must not wait for a series of slow commands.
@@ -223,21 +249,36 @@ impl Partition {
                     }
                 }
             }
-            Work::Transaction(_, watched) if watched.iter().any(|(key, since)| self.table.has_changed(key, *since)) => {
+            Work::Transaction(_, watched)
+                if watched
+                    .iter()
+                    .any(|(key, since)| self.table.has_changed(key, *since)) =>
+            {
                 replies.push(Reply::NilArray);
             }
             Work::Transaction(commands, _) => {
                 let allowed = self.allows();
-                if commands.iter().any(|command| Spec::of(&command.words).is_ok_and(|spec| spec.access > allowed)) {
+                if commands
+                    .iter()
+                    .any(|command| Spec::of(&command.words).is_ok_and(|spec| spec.access > allowed))
+                {
                     return vec![self.refusal()];
                 }
                 let mut rested = began;
                 for command in commands {
-                    let is_script = Spec::of(&command.words).is_ok_and(|spec| matches!(spec.body, Body::Script));
+                    let is_script = Spec::of(&command.words)
+                        .is_ok_and(|spec| matches!(spec.body, Body::Script));
                     let reply = if is_script && began.elapsed() >= SCRIPTS_TIME_MAX {
                         Reply::error("ERR the scripts of this transaction have used up its time")
                     } else {
-                        self.run(command, *wall, allowed, REPLY_BYTES_MAX.saturating_sub(bytes), scripts).await
+                        self.run(
+                            command,
+                            *wall,
+                            allowed,
+                            REPLY_BYTES_MAX.saturating_sub(bytes),
+                            scripts,
+                        )
+                        .await
                     };
                     bytes += reply.size();
                     replies.push(reply);
@@ -261,8 +302,18 @@ impl Partition {
         scripts: &mut dyn Interpreter,
     ) -> Reply {
         let outcome = match self.admit(command, allowed, budget) {
-            Ok(Spec { name, body: Body::Script, .. }) => {
-                let call = Call { partition: self, name, db: command.db, words: &command.words, wall };
+            Ok(Spec {
+                name,
+                body: Body::Script,
+                ..
+            }) => {
+                let call = Call {
+                    partition: self,
+                    name,
+                    db: command.db,
+                    words: &command.words,
+                    wall,
+                };
                 Box::pin(script::run(call, allowed, scripts)).await
             }
             spec => spec.and_then(|spec| self.run_plain(spec, command, (wall, budget), allowed)),
@@ -271,7 +322,12 @@ impl Partition {
     }
 
     /// Checks that a command may run here and now.
-    pub(crate) fn admit(&self, command: &Command, allowed: Access, budget: usize) -> Outcome<&'static Spec> {
+    pub(crate) fn admit(
+        &self,
+        command: &Command,
+        allowed: Access,
+        budget: usize,
+    ) -> Outcome<&'static Spec> {
         let spec = Spec::of(&command.words)?;
         if !spec.keys(&command.words).all(|key| self.share.has(key)) {
             Err(CROSS_SLOT)
@@ -284,13 +340,28 @@ impl Partition {
         }
     }
 
-    pub(crate) fn run_plain(&mut self, spec: &Spec, command: &Command, (wall, budget): (i64, usize), allowed: Access) -> Outcome {
+    pub(crate) fn run_plain(
+        &mut self,
+        spec: &Spec,
+        command: &Command,
+        (wall, budget): (i64, usize),
+        allowed: Access,
+    ) -> Outcome {
         let (Body::Plain(run) | Body::Blocking(run)) = spec.body else {
-            return Err(Reply::error("ERR This Redis command is not allowed from script"));
+            return Err(Reply::error(
+                "ERR This Redis command is not allowed from script",
+            ));
         };
         // A command with two keys can make a new key, or a longer name.
-        let trial = (allowed < Access::Grows && spec.reach == Reach::First(2)).then(|| (self.bytes(), self.begin()));
-        let reply = run(&mut Call { partition: self, name: spec.name, db: command.db, words: &command.words, wall });
+        let trial = (allowed < Access::Grows && spec.reach == Reach::First(2))
+            .then(|| (self.bytes(), self.begin()));
+        let reply = run(&mut Call {
+            partition: self,
+            name: spec.name,
+            db: command.db,
+            words: &command.words,
+            wall,
+        });
         if let Some((before, point)) = trial {
             let has_grown = self.bytes() > before;
             self.end(point, !has_grown);
@@ -300,10 +371,17 @@ impl Partition {
         }
         let reply = reply?;
         // The reply of a change may hold the only copy of what it has removed.
-        if spec.access == Access::Reads && reply.size() > budget { Err(too_large()) } else { Ok(reply) }
+        if spec.access == Access::Reads && reply.size() > budget {
+            Err(too_large())
+        } else {
+            Ok(reply)
+        }
     }
 }
 
 fn too_large() -> Reply {
-    Reply::error(format!("ERR the reply would exceed {} MiB; ask for it in parts", REPLY_BYTES_MAX >> 20))
+    Reply::error(format!(
+        "ERR the reply would exceed {} MiB; ask for it in parts",
+        REPLY_BYTES_MAX >> 20
+    ))
 }

@@ -43,9 +43,12 @@ pub(crate) type Outcome<T = Reply> = Result<T, Reply>;
 
 pub(crate) const OK: Reply = Reply::Status(Cow::Borrowed("OK"));
 pub(crate) const SYNTAX: Reply = Reply::Error(Cow::Borrowed("ERR syntax error"));
-pub(crate) const WRONG_TYPE: Reply =
-    Reply::Error(Cow::Borrowed("WRONGTYPE Operation against a key holding the wrong kind of value"));
-pub(crate) const CROSS_SLOT: Reply = Reply::Error(Cow::Borrowed("CROSSSLOT Keys in request don't hash to the same slot"));
+pub(crate) const WRONG_TYPE: Reply = Reply::Error(Cow::Borrowed(
+    "WRONGTYPE Operation against a key holding the wrong kind of value",
+));
+pub(crate) const CROSS_SLOT: Reply = Reply::Error(Cow::Borrowed(
+    "CROSSSLOT Keys in request don't hash to the same slot",
+));
 
 /// The part of a client's word that an error repeats.
 pub(crate) fn excerpt(word: &[u8]) -> Cow<'_, str> {
@@ -79,13 +82,16 @@ impl Reply {
             Reply::Nil | Reply::NilArray | Reply::Integer(_) => 0,
             Reply::Status(text) | Reply::Error(text) => text.len(),
             Reply::Bulk(value) => value.len(),
-            Reply::Array(items) | Reply::Set(items) | Reply::Map(items) => items.iter().map(Reply::size).sum(),
+            Reply::Array(items) | Reply::Set(items) | Reply::Map(items) => {
+                items.iter().map(Reply::size).sum()
+            }
         }
     }
 
     /// Appends the encoding.
     pub fn encode(&self, protocol: Protocol, out: &mut bytes::BytesMut) {
-        let mut head = |kind: char, number: &dyn std::fmt::Display| _ = write!(out, "{kind}{number}\r\n");
+        let mut head =
+            |kind: char, number: &dyn std::fmt::Display| _ = write!(out, "{kind}{number}\r\n");
         match (self, protocol) {
             (Reply::Nil | Reply::NilArray, Protocol::Resp3) => head('_', &""),
             (Reply::Nil, _) => head('$', &-1),

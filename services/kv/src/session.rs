@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A session has at most one request under way. So its commands take effect in their order.
-//! - A blocking command takes an item only by a request that does not wait. So a client that leaves meanwhile loses none.
+//! - A blocking command takes an item only by a request that does not wait. So a client that leaves
+//!   meanwhile loses none.
 //! - Between two requests, the session is plain data. So another process can continue it.
 
 mod local;
@@ -31,7 +32,8 @@ const STRANGER_BYTES_MAX: usize = 16 << 10;
 const AHEAD: (usize, usize) = (512, 1 << 20);
 /// The space for one read.
 const READ_BYTES: usize = 16 << 10;
-/// The session runs no command while this much waits for its client. Many clients read only after they have sent a whole pipeline.
+/// The session runs no command while this much waits for its client. Many clients read only after
+/// they have sent a whole pipeline.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 /// Meanwhile, the session takes this much of that pipeline.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
@@ -62,7 +64,11 @@ pub trait Owners: Sync {
     fn wall(&self) -> i64;
 
     /// Lets a partition carry out a request, exactly once. `None` if its outcome stays unknown.
-    fn call(&self, partition: u16, request: Request) -> impl Future<Output = Option<Vec<Reply>>> + Send;
+    fn call(
+        &self,
+        partition: u16,
+        request: Request,
+    ) -> impl Future<Output = Option<Vec<Reply>>> + Send;
 
     /// Whether the node can afford a session that holds this many bytes.
     fn can_hold(&self, bytes: usize) -> bool;
@@ -113,7 +119,10 @@ pub struct Session {
 impl Session {
     /// Begins a session with this number.
     pub fn new(id: u64) -> Session {
-        Session { id, ..Session::default() }
+        Session {
+            id,
+            ..Session::default()
+        }
     }
 
     /// Serves the client until the connection must end, or `pause` has returned.
@@ -127,15 +136,26 @@ impl Session {
         self.is_admitted |= owners.settings().password.is_none();
         loop {
             self.read_ahead();
-            let can_work =
-                !self.is_closing && !self.queue.is_empty() && waiting.is_none() && self.output.len() < OUTPUT_BYTES_MAX;
-            let is_over = self.is_closing || !has_input && (self.queue.is_empty() || self.blocked.is_some());
-            let bytes = self.input.len() + self.parser.size() + self.queued_bytes + self.transaction.size() + self.output.len();
+            let can_work = !self.is_closing
+                && !self.queue.is_empty()
+                && waiting.is_none()
+                && self.output.len() < OUTPUT_BYTES_MAX;
+            let is_over =
+                self.is_closing || !has_input && (self.queue.is_empty() || self.blocked.is_some());
+            let bytes = self.input.len()
+                + self.parser.size()
+                + self.queued_bytes
+                + self.transaction.size()
+                + self.output.len();
             if is_over && self.output.is_empty() || !owners.can_hold(bytes) {
                 return Ending::Closed;
             }
             let is_backed_up = self.is_admitted && self.output.len() >= OUTPUT_BYTES_MAX;
-            let free_space = if is_backed_up { BACKLOG_BYTES_MAX } else { REQUEST_BYTES_MAX + READ_BYTES };
+            let free_space = if is_backed_up {
+                BACKLOG_BYTES_MAX
+            } else {
+                REQUEST_BYTES_MAX + READ_BYTES
+            };
             let reads = has_input && !is_over && self.input.len() < free_space;
             self.fit_buffers();
             let has_output = !self.output.is_empty();
@@ -172,7 +192,11 @@ impl Session {
 
     fn read_ahead(&mut self) {
         // The command after a password may be large.
-        let (most, limit) = if self.is_admitted { (AHEAD.0, REQUEST_BYTES_MAX) } else { (1, STRANGER_BYTES_MAX) };
+        let (most, limit) = if self.is_admitted {
+            (AHEAD.0, REQUEST_BYTES_MAX)
+        } else {
+            (1, STRANGER_BYTES_MAX)
+        };
         while self.mistake.is_none() && self.queue.len() < most && self.queued_bytes < AHEAD.1 {
             match self.parser.next(&mut self.input, limit) {
                 Ok(Some(words)) => {
@@ -183,15 +207,23 @@ impl Session {
                 Err(why) => self.mistake = Some(why),
             }
         }
-        if let Some(why) = self.mistake.as_ref().filter(|_| self.queue.is_empty() && !self.is_closing) {
-            Reply::error(format!("ERR Protocol error: {why}")).encode(self.protocol, &mut self.output);
+        if let Some(why) = self
+            .mistake
+            .as_ref()
+            .filter(|_| self.queue.is_empty() && !self.is_closing)
+        {
+            Reply::error(format!("ERR Protocol error: {why}"))
+                .encode(self.protocol, &mut self.output);
             self.is_closing = true;
         }
     }
 
     /// Ends the first command of the queue.
     fn reply(&mut self, reply: &Reply) {
-        self.queued_bytes -= self.queue.pop_front().map_or(0, |words| parser::size_of(&words));
+        self.queued_bytes -= self
+            .queue
+            .pop_front()
+            .map_or(0, |words| parser::size_of(&words));
         self.blocked = None;
         if !self.is_closing || *reply == crate::reply::OK {
             reply.encode(self.protocol, &mut self.output);
@@ -199,13 +231,18 @@ impl Session {
     }
 
     fn command(&self, words: &[Bytes]) -> Command {
-        Command { db: self.db, words: words.into() }
+        Command {
+            db: self.db,
+            words: words.into(),
+        }
     }
 
     /// Carries out the first command of the queue, and those that can travel with it.
     async fn work(&mut self, owners: &impl Owners) -> Result<(), Unknown> {
         let settings = owners.settings();
-        let Some(words) = self.queue.front().cloned() else { return Ok(()) };
+        let Some(words) = self.queue.front().cloned() else {
+            return Ok(());
+        };
         let outcome = match self.screen(&words, &settings) {
             Err(error) => {
                 self.transaction.spoil();
@@ -214,32 +251,76 @@ impl Session {
             Ok(Kind::Transaction(step)) => self.step(step, &words, owners).await?,
             Ok(kind) if self.transaction.is_open() => self.enqueue(kind, &words, &settings),
             Ok(Kind::Local(local)) => (local.run)(self, &words, &settings),
-            Ok(Kind::Remote(spec)) => match (Route::of(spec, &words, settings.partitions), spec.body) {
-                (Err(error), _) => Err(error),
-                (Ok(Route::Several(merge)), _) => Ok(routes::spread(self.command(&words), spec, merge, owners).await?),
-                (Ok(route), Body::Blocking(_)) => return self.block(spec, &words, route.partition(&settings), owners).await,
-                (Ok(route), _) => return self.pipeline(route.partition(&settings), &settings, owners).await,
-            },
+            Ok(Kind::Remote(spec)) => {
+                match (Route::of(spec, &words, settings.partitions), spec.body) {
+                    (Err(error), _) => Err(error),
+                    (Ok(Route::Several(merge)), _) => {
+                        Ok(routes::spread(self.command(&words), spec, merge, owners).await?)
+                    }
+                    (Ok(route), Body::Blocking(_)) => {
+                        return self
+                            .block(spec, &words, route.partition(&settings), owners)
+                            .await;
+                    }
+                    (Ok(route), _) => {
+                        return self
+                            .pipeline(route.partition(&settings), &settings, owners)
+                            .await;
+                    }
+                }
+            }
         };
         self.reply(&outcome.unwrap_or_else(|error| error));
         Ok(())
     }
 
-    async fn pipeline(&mut self, partition: u16, settings: &Settings, owners: &impl Owners) -> Result<(), Unknown> {
+    async fn pipeline(
+        &mut self,
+        partition: u16,
+        settings: &Settings,
+        owners: &impl Owners,
+    ) -> Result<(), Unknown> {
         let joins = |words: &&Vec<Bytes>| {
-            let spec = Spec::of(words).ok().filter(|spec| !matches!(spec.body, Body::Blocking(_)));
+            let spec = Spec::of(words)
+                .ok()
+                .filter(|spec| !matches!(spec.body, Body::Blocking(_)));
             let route = spec.and_then(|spec| Route::of(spec, words, settings.partitions).ok());
-            route.is_some_and(|route| !matches!(route, Route::Several(_)) && route.partition(settings) == partition)
+            route.is_some_and(|route| {
+                !matches!(route, Route::Several(_)) && route.partition(settings) == partition
+            })
         };
         let count = 1 + self.queue.iter().skip(1).take_while(joins).count();
-        let commands = self.queue.iter().take(count).map(|words| self.command(words)).collect();
-        let replies = owners.call(partition, Request { work: Work::Pipeline(commands), wall: owners.wall() }).await;
-        replies.filter(|replies| (1..=count).contains(&replies.len())).ok_or(Unknown)?.iter().for_each(|reply| self.reply(reply));
+        let commands = self
+            .queue
+            .iter()
+            .take(count)
+            .map(|words| self.command(words))
+            .collect();
+        let replies = owners
+            .call(
+                partition,
+                Request {
+                    work: Work::Pipeline(commands),
+                    wall: owners.wall(),
+                },
+            )
+            .await;
+        replies
+            .filter(|replies| (1..=count).contains(&replies.len()))
+            .ok_or(Unknown)?
+            .iter()
+            .for_each(|reply| self.reply(reply));
         Ok(())
     }
 
     /// Tries a blocking command. It stays in the queue until it finds an item, or its time is over.
-    async fn block(&mut self, spec: &Spec, words: &[Bytes], partition: u16, owners: &impl Owners) -> Result<(), Unknown> {
+    async fn block(
+        &mut self,
+        spec: &Spec,
+        words: &[Bytes],
+        partition: u16,
+        owners: &impl Owners,
+    ) -> Result<(), Unknown> {
         let until = match (&self.blocked, patience(&words[words.len() - 1])) {
             (Some(blocked), _) => blocked.until,
             (None, Ok(time)) => time.and_then(|time| Instant::now().checked_add(time)),
@@ -249,11 +330,24 @@ impl Session {
             }
         };
         match ask(owners, partition, Work::Pipeline(vec![self.command(words)])).await? {
-            Reply::Nil | Reply::NilArray if until.is_some_and(|until| until <= Instant::now()) => self.reply(&Reply::NilArray),
+            Reply::Nil | Reply::NilArray if until.is_some_and(|until| until <= Instant::now()) => {
+                self.reply(&Reply::NilArray)
+            }
             Reply::Nil | Reply::NilArray => {
-                let sources = spec.keys(words).take(if spec.arity < 0 { words.len() } else { 1 });
-                let keys = sources.map(|name| Key { db: self.db, name: name.clone() }).collect();
-                self.blocked = Some(Blocked { partition, keys, until });
+                let sources = spec
+                    .keys(words)
+                    .take(if spec.arity < 0 { words.len() } else { 1 });
+                let keys = sources
+                    .map(|name| Key {
+                        db: self.db,
+                        name: name.clone(),
+                    })
+                    .collect();
+                self.blocked = Some(Blocked {
+                    partition,
+                    keys,
+                    until,
+                });
             }
             reply => self.reply(&reply),
         }
@@ -272,8 +366,13 @@ enum Kind {
 impl Blocked {
     /// Returns when another attempt is due.
     fn wait<'a, O: Owners>(&self, owners: &'a O) -> impl Future<Output = ()> + Send + use<'a, O> {
-        let left = self.until.map_or(AWAIT_TIME_MAX, |until| until.saturating_duration_since(Instant::now()));
-        let request = Request { work: Work::Await(self.keys.clone(), left.min(AWAIT_TIME_MAX)), wall: owners.wall() };
+        let left = self.until.map_or(AWAIT_TIME_MAX, |until| {
+            until.saturating_duration_since(Instant::now())
+        });
+        let request = Request {
+            work: Work::Await(self.keys.clone(), left.min(AWAIT_TIME_MAX)),
+            wall: owners.wall(),
+        };
         let partition = self.partition;
         async move { drop(owners.call(partition, request).await) }
     }
@@ -281,7 +380,8 @@ impl Blocked {
 
 /// Reads the time of a blocking command. `None` has no end.
 fn patience(word: &[u8]) -> Outcome<Option<Duration>> {
-    let seconds = numbers::fraction(word).ok_or_else(|| Reply::error("ERR timeout is not a float or out of range"))?;
+    let seconds = numbers::fraction(word)
+        .ok_or_else(|| Reply::error("ERR timeout is not a float or out of range"))?;
     if seconds < 0.0 {
         return Err(Reply::error("ERR timeout is negative"));
     }
@@ -292,5 +392,15 @@ fn patience(word: &[u8]) -> Outcome<Option<Duration>> {
 
 /// Sends work that has one reply.
 async fn ask(owners: &impl Owners, partition: u16, work: Work) -> Result<Reply, Unknown> {
-    owners.call(partition, Request { work, wall: owners.wall() }).await.and_then(|mut replies| replies.pop()).ok_or(Unknown)
+    owners
+        .call(
+            partition,
+            Request {
+                work,
+                wall: owners.wall(),
+            },
+        )
+        .await
+        .and_then(|mut replies| replies.pop())
+        .ok_or(Unknown)
 }

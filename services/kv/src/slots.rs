@@ -17,8 +17,12 @@ pub(crate) struct Slot(u16);
 
 impl Slot {
     pub(crate) fn of(key: &[u8]) -> Slot {
-        let after = key.iter().position(|byte| *byte == b'{').map(|at| &key[at + 1..]);
-        let tag = after.and_then(|after| Some(&after[..after.iter().position(|byte| *byte == b'}')?]));
+        let after = key
+            .iter()
+            .position(|byte| *byte == b'{')
+            .map(|at| &key[at + 1..]);
+        let tag =
+            after.and_then(|after| Some(&after[..after.iter().position(|byte| *byte == b'}')?]));
         Slot(crc16(tag.filter(|tag| !tag.is_empty()).unwrap_or(key)) % SLOTS as u16)
     }
 
@@ -52,6 +56,9 @@ mod tests {
         let slots = [&b"123456789"[..], b"foo", b"a{foo}b{c}"].map(|key| Slot::of(key).0);
         assert_eq!(slots, [0x31c3, 12_182, 12_182]);
         assert_ne!(Slot::of(b"{}{foo}"), Slot::of(b"foo"));
-        assert_eq!([0, 5461, 5462, 16_383].map(|slot| Slot(slot).partition(3)), [0, 0, 1, 2]);
+        assert_eq!(
+            [0, 5461, 5462, 16_383].map(|slot| Slot(slot).partition(3)),
+            [0, 0, 1, 2]
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! The keys of one partition, and the effects that change them.
 //!
 //! Invariants:
-//! - The same effects give the same table, with the same order of keys, fields and members. So cursors survive a new owner.
+//! - The same effects give the same table, with the same order of keys, fields and members. So
+//!   cursors survive a new owner.
 //! - No key is past its deadline, and no hash, list or set is empty.
 
 mod undo;
@@ -20,10 +21,12 @@ use undo::{Gap, Step, Undo};
 pub(crate) const SHARDS: usize = 1024;
 /// The number of databases that `SELECT` offers.
 pub(crate) const DATABASES: usize = 16;
-/// The memory that a key takes beside its name and value, and the same for a field, item or member. Both are estimates.
+/// The memory that a key takes beside its name and value, and the same for a field, item or member.
+/// Both are estimates.
 const KEY_BYTES: usize = 256;
 const ITEM_BYTES: usize = 96;
-/// The table forgets its oldest scripts beyond this number, or this size. Clients then load them again.
+/// The table forgets its oldest scripts beyond this number, or this size. Clients then load them
+/// again.
 const SCRIPTS_MAX: (usize, usize) = (1000, 16 << 20);
 /// An effect of a snapshot takes no further item beyond this size.
 const PIECE_BYTES: usize = 1 << 20;
@@ -110,9 +113,15 @@ impl Value {
     /// Gives back the space of former items, because the limit of the memory does not count it.
     fn shrink(&mut self) {
         match self {
-            Value::Hash(fields) if fields.capacity() > 4 * fields.len() => Arc::make_mut(fields).shrink_to_fit(),
-            Value::List(items) if items.capacity() > 4 * items.len() => Arc::make_mut(items).shrink_to_fit(),
-            Value::Set(members) if members.capacity() > 4 * members.len() => Arc::make_mut(members).shrink_to_fit(),
+            Value::Hash(fields) if fields.capacity() > 4 * fields.len() => {
+                Arc::make_mut(fields).shrink_to_fit()
+            }
+            Value::List(items) if items.capacity() > 4 * items.len() => {
+                Arc::make_mut(items).shrink_to_fit()
+            }
+            Value::Set(members) if members.capacity() > 4 * members.len() => {
+                Arc::make_mut(members).shrink_to_fit()
+            }
             _ => {}
         }
     }
@@ -186,7 +195,10 @@ impl Table {
     }
 
     pub(crate) fn shard(&self, shard: usize, db: u8) -> impl Iterator<Item = (&Bytes, &Value)> {
-        self.shards[shard].iter().filter(move |(key, _)| key.db == db).map(|(key, entry)| (&key.name, &entry.value))
+        self.shards[shard]
+            .iter()
+            .filter(move |(key, _)| key.db == db)
+            .map(|(key, entry)| (&key.name, &entry.value))
     }
 
     pub(crate) fn script(&self, sha: &[u8]) -> Option<&Bytes> {
@@ -215,11 +227,19 @@ impl Table {
 
     /// Whether a key may have changed after this version.
     pub(crate) fn has_changed(&self, key: &Key, since: Version) -> bool {
-        self.get(key).map_or(self.removals[shard_of(key)], |entry| entry.changed).max(self.base) > since
+        self.get(key)
+            .map_or(self.removals[shard_of(key)], |entry| entry.changed)
+            .max(self.base)
+            > since
     }
 
     pub(crate) fn snapshot(&self) -> Snapshot {
-        Snapshot { shards: self.shards.clone(), scripts: self.scripts.clone(), now: self.now, version: self.version }
+        Snapshot {
+            shards: self.shards.clone(),
+            scripts: self.scripts.clone(),
+            now: self.now,
+            version: self.version,
+        }
     }
 
     /// An effect that does not fit its key's type changes nothing. No command has such effects.
@@ -228,7 +248,12 @@ impl Table {
         match effect {
             Effect::Time(now) => {
                 self.now = now;
-                while let Some((_, key)) = self.deadlines.first().filter(|(deadline, _)| *deadline < now).cloned() {
+                while let Some((_, key)) = self
+                    .deadlines
+                    .first()
+                    .filter(|(deadline, _)| *deadline < now)
+                    .cloned()
+                {
                     self.remove(&key);
                 }
             }
@@ -237,7 +262,15 @@ impl Table {
                 self.base = self.version;
             }
             Effect::Set(key, text, deadline) => {
-                self.put(key, Entry { bytes: text.len(), value: Value::String(text), deadline, changed: self.version });
+                self.put(
+                    key,
+                    Entry {
+                        bytes: text.len(),
+                        value: Value::String(text),
+                        deadline,
+                        changed: self.version,
+                    },
+                );
             }
             Effect::Remove(key) => self.remove(&key),
             Effect::Deadline(key, deadline) => {
@@ -247,26 +280,38 @@ impl Table {
             }
             Effect::Rename(from, to) => {
                 if let Some((gap, entry)) = self.take(&from) {
-                    let old = self.insert(to.clone(), Entry { changed: self.version, ..entry });
+                    let old = self.insert(
+                        to.clone(),
+                        Entry {
+                            changed: self.version,
+                            ..entry
+                        },
+                    );
                     self.note(Undo::Renamed(gap, to, old));
                 }
             }
             Effect::Flush(db) => self.flush(db),
             Effect::Script(sha, source) => {
                 self.scripts.insert(sha, source);
-                while self.scripts.len() > SCRIPTS_MAX.0 || self.scripts.values().map(Bytes::len).sum::<usize>() > SCRIPTS_MAX.1 {
+                while self.scripts.len() > SCRIPTS_MAX.0
+                    || self.scripts.values().map(Bytes::len).sum::<usize>() > SCRIPTS_MAX.1
+                {
                     self.scripts.shift_remove_index(0);
                 }
             }
             Effect::FlushScripts => self.scripts.clear(),
-            Effect::Append(ref key, _) => self.edit(key.clone(), || Value::String(Bytes::new()), effect),
+            Effect::Append(ref key, _) => {
+                self.edit(key.clone(), || Value::String(Bytes::new()), effect)
+            }
             Effect::SetFields(ref key, _) | Effect::RemoveFields(ref key, _) => {
                 self.edit(key.clone(), || Value::Hash(Arc::default()), effect);
             }
             Effect::AddMembers(ref key, _) | Effect::RemoveMembers(ref key, _) => {
                 self.edit(key.clone(), || Value::Set(Arc::default()), effect);
             }
-            Effect::Push(ref key, ..) | Effect::Pop(ref key, ..) | Effect::RemoveItems(ref key, ..) => {
+            Effect::Push(ref key, ..)
+            | Effect::Pop(ref key, ..)
+            | Effect::RemoveItems(ref key, ..) => {
                 self.edit(key.clone(), || Value::List(Arc::default()), effect);
             }
         }
@@ -285,14 +330,18 @@ impl Table {
 
     /// Returns the entry that the new one replaces.
     fn insert(&mut self, key: Key, entry: Entry) -> Option<Entry> {
-        let (deadline, shard) = (entry.deadline, Arc::make_mut(&mut self.shards[shard_of(&key)]));
+        let (deadline, shard) = (
+            entry.deadline,
+            Arc::make_mut(&mut self.shards[shard_of(&key)]),
+        );
         self.bytes += KEY_BYTES + key.name.len() + entry.bytes;
         self.counts[usize::from(key.db) % DATABASES] += 1;
         let (index, old) = shard.insert_full(key, entry);
         // The limit counts a name once, so the deadline must share its bytes.
         let key = shard.keys()[index].clone();
         old.iter().for_each(|old| self.discount(key.clone(), old));
-        self.deadlines.extend(deadline.map(|deadline| (deadline, key)));
+        self.deadlines
+            .extend(deadline.map(|deadline| (deadline, key)));
         old
     }
 
@@ -301,13 +350,31 @@ impl Table {
         let (index, key, entry) = Arc::make_mut(&mut self.shards[shard]).swap_remove_full(key)?;
         let removal = std::mem::replace(&mut self.removals[shard], self.version);
         self.discount(key.clone(), &entry);
-        Some((Gap { key, index, changed: entry.changed, removal }, entry))
+        Some((
+            Gap {
+                key,
+                index,
+                changed: entry.changed,
+                removal,
+            },
+            entry,
+        ))
     }
 
     /// Returns the deadline and the version that the key had.
-    fn set_deadline(&mut self, key: &Key, deadline: Option<Millis>, changed: Version) -> Option<(Option<Millis>, Version)> {
-        let new = Entry { deadline, changed, ..self.get(key)?.clone() };
-        self.insert(key.clone(), new).map(|old| (old.deadline, old.changed))
+    fn set_deadline(
+        &mut self,
+        key: &Key,
+        deadline: Option<Millis>,
+        changed: Version,
+    ) -> Option<(Option<Millis>, Version)> {
+        let new = Entry {
+            deadline,
+            changed,
+            ..self.get(key)?.clone()
+        };
+        self.insert(key.clone(), new)
+            .map(|old| (old.deadline, old.changed))
     }
 
     fn discount(&mut self, key: Key, entry: &Entry) {
@@ -320,8 +387,13 @@ impl Table {
 
     fn flush(&mut self, db: Option<u8>) {
         for shard in 0..SHARDS {
-            let keys = self.shards[shard].keys().rev().filter(|key| db.is_none_or(|db| key.db == db));
-            Vec::from_iter(keys.cloned()).iter().for_each(|key| self.remove(key));
+            let keys = self.shards[shard]
+                .keys()
+                .rev()
+                .filter(|key| db.is_none_or(|db| key.db == db));
+            Vec::from_iter(keys.cloned())
+                .iter()
+                .for_each(|key| self.remove(key));
             if self.shards[shard].is_empty() && self.shards[shard].capacity() > 0 {
                 self.shards[shard] = Shard::default();
             }
@@ -331,11 +403,23 @@ impl Table {
     /// Changes a value in place.
     fn edit(&mut self, key: Key, empty: fn() -> Value, effect: Effect) {
         if self.get(&key).is_none() {
-            self.put(key.clone(), Entry { value: empty(), deadline: None, changed: self.version, bytes: 0 });
+            self.put(
+                key.clone(),
+                Entry {
+                    value: empty(),
+                    deadline: None,
+                    changed: self.version,
+                    bytes: 0,
+                },
+            );
         }
-        let Some(entry) = Arc::make_mut(&mut self.shards[shard_of(&key)]).get_mut(&key) else { return };
+        let Some(entry) = Arc::make_mut(&mut self.shards[shard_of(&key)]).get_mut(&key) else {
+            return;
+        };
         let (mut steps, is_noted) = (Vec::new(), self.undos.is_some());
-        let (added, removed) = change(&mut entry.value, effect, &mut |step| steps.extend(is_noted.then_some(step)));
+        let (added, removed) = change(&mut entry.value, effect, &mut |step| {
+            steps.extend(is_noted.then_some(step))
+        });
         let undo = Undo::Edited(key.clone(), steps, entry.bytes, entry.changed);
         (entry.bytes, entry.changed) = (entry.bytes + added - removed, self.version);
         self.bytes = self.bytes + added - removed;
@@ -369,7 +453,10 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
                 note(Step::Replaced(index, old?));
                 Some(freed)
             };
-            (words.iter().map(weight).sum(), words.chunks_exact(2).filter_map(set).sum())
+            (
+                words.iter().map(weight).sum(),
+                words.chunks_exact(2).filter_map(set).sum(),
+            )
         }
         (Value::Hash(fields), Effect::RemoveFields(_, names)) => {
             let fields = Arc::make_mut(fields);
@@ -384,7 +471,13 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
         (Value::Set(members), Effect::AddMembers(_, new)) => {
             let members = Arc::make_mut(members);
             note(Step::Grown(members.len()));
-            (new.iter().filter(|member| members.insert((*member).clone())).map(weight).sum(), 0)
+            (
+                new.iter()
+                    .filter(|member| members.insert((*member).clone()))
+                    .map(weight)
+                    .sum(),
+                0,
+            )
         }
         (Value::Set(members), Effect::RemoveMembers(_, old)) => {
             let members = Arc::make_mut(members);
@@ -403,7 +496,9 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
         }
         (Value::List(items), Effect::Pop(_, end, count)) => {
             let items = Arc::make_mut(items);
-            let popped = std::iter::from_fn(|| end.pop(items)).take(count).inspect(|item| note(Step::Popped(end, item.clone())));
+            let popped = std::iter::from_fn(|| end.pop(items))
+                .take(count)
+                .inspect(|item| note(Step::Popped(end, item.clone())));
             (0, popped.map(|item| weight(&item)).sum())
         }
         (Value::List(items), Effect::RemoveItems(_, end, count, value)) => {
@@ -411,9 +506,15 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
             while depths.len() < count
                 && let Some(item) = end.pop(items)
             {
-                if item == value { depths.push(kept.len()) } else { kept.push(item) }
+                if item == value {
+                    depths.push(kept.len())
+                } else {
+                    kept.push(item)
+                }
             }
-            kept.into_iter().rev().for_each(|item| end.push(items, item));
+            kept.into_iter()
+                .rev()
+                .for_each(|item| end.push(items, item));
             let freed = depths.len() * weight(&value);
             note(Step::Sifted(end, depths, value));
             (0, freed)
@@ -424,11 +525,19 @@ fn change(value: &mut Value, effect: Effect, note: &mut dyn FnMut(Step)) -> (usi
 
 impl End {
     fn push(self, items: &mut VecDeque<Bytes>, item: Bytes) {
-        if self == End::Left { items.push_front(item) } else { items.push_back(item) }
+        if self == End::Left {
+            items.push_front(item)
+        } else {
+            items.push_back(item)
+        }
     }
 
     fn pop(self, items: &mut VecDeque<Bytes>) -> Option<Bytes> {
-        if self == End::Left { items.pop_front() } else { items.pop_back() }
+        if self == End::Left {
+            items.pop_front()
+        } else {
+            items.pop_back()
+        }
     }
 }
 
@@ -443,16 +552,30 @@ pub struct Snapshot {
 impl Snapshot {
     /// The effects that make this state from an empty one.
     pub fn effects(&self) -> impl Iterator<Item = Effect> + Send {
-        let keys = self.shards.iter().flat_map(|shard| shard.iter()).flat_map(|(key, entry)| rebuild(key, entry));
-        let scripts = self.scripts.iter().map(|(sha, source)| Effect::Script(sha.clone(), source.clone()));
-        [Effect::Time(self.now)].into_iter().chain(scripts).chain(keys).chain([Effect::Base(self.version)])
+        let keys = self
+            .shards
+            .iter()
+            .flat_map(|shard| shard.iter())
+            .flat_map(|(key, entry)| rebuild(key, entry));
+        let scripts = self
+            .scripts
+            .iter()
+            .map(|(sha, source)| Effect::Script(sha.clone(), source.clone()));
+        [Effect::Time(self.now)]
+            .into_iter()
+            .chain(scripts)
+            .chain(keys)
+            .chain([Effect::Base(self.version)])
     }
 }
 
 /// The effects that make one key.
 fn rebuild(key: &Key, entry: &Entry) -> Vec<Effect> {
-    /// Gathers groups of words into pieces. A large group stands alone, so that each piece fits into a request.
-    fn pieces<'a, const N: usize>(groups: impl Iterator<Item = [&'a Bytes; N]>) -> impl Iterator<Item = Vec<Bytes>> {
+    /// Gathers groups of words into pieces. A large group stands alone, so that each piece fits
+    /// into a request.
+    fn pieces<'a, const N: usize>(
+        groups: impl Iterator<Item = [&'a Bytes; N]>,
+    ) -> impl Iterator<Item = Vec<Bytes>> {
         let (mut pieces, mut bytes) = (Vec::<Vec<Bytes>>::new(), 0);
         for group in groups {
             let size: usize = group.into_iter().map(weight).sum();
@@ -461,27 +584,39 @@ fn rebuild(key: &Key, entry: &Entry) -> Vec<Effect> {
                 bytes = 0;
             }
             bytes += size;
-            pieces.last_mut().into_iter().for_each(|piece| piece.extend(group.into_iter().cloned()));
+            pieces
+                .last_mut()
+                .into_iter()
+                .for_each(|piece| piece.extend(group.into_iter().cloned()));
         }
         pieces.into_iter()
     }
     let mut effects: Vec<Effect> = match &entry.value {
         Value::String(text) => {
             let piece = |at: usize| text.slice(at..text.len().min(at + PIECE_BYTES));
-            let rest = (PIECE_BYTES..text.len()).step_by(PIECE_BYTES).map(|at| Effect::Append(key.clone(), piece(at)));
-            return [Effect::Set(key.clone(), piece(0), entry.deadline)].into_iter().chain(rest).collect();
+            let rest = (PIECE_BYTES..text.len())
+                .step_by(PIECE_BYTES)
+                .map(|at| Effect::Append(key.clone(), piece(at)));
+            return [Effect::Set(key.clone(), piece(0), entry.deadline)]
+                .into_iter()
+                .chain(rest)
+                .collect();
         }
-        Value::Hash(fields) => {
-            pieces(fields.iter().map(|(name, value)| [name, value])).map(|words| Effect::SetFields(key.clone(), words)).collect()
-        }
-        Value::List(items) => {
-            pieces(items.iter().map(|item| [item])).map(|items| Effect::Push(key.clone(), End::Right, items)).collect()
-        }
-        Value::Set(members) => {
-            pieces(members.iter().map(|member| [member])).map(|members| Effect::AddMembers(key.clone(), members)).collect()
-        }
+        Value::Hash(fields) => pieces(fields.iter().map(|(name, value)| [name, value]))
+            .map(|words| Effect::SetFields(key.clone(), words))
+            .collect(),
+        Value::List(items) => pieces(items.iter().map(|item| [item]))
+            .map(|items| Effect::Push(key.clone(), End::Right, items))
+            .collect(),
+        Value::Set(members) => pieces(members.iter().map(|member| [member]))
+            .map(|members| Effect::AddMembers(key.clone(), members))
+            .collect(),
     };
-    effects.extend(entry.deadline.map(|deadline| Effect::Deadline(key.clone(), Some(deadline))));
+    effects.extend(
+        entry
+            .deadline
+            .map(|deadline| Effect::Deadline(key.clone(), Some(deadline))),
+    );
     effects
 }
 
@@ -491,11 +626,26 @@ mod tests {
 
     #[test]
     fn removed_items_free_their_memory() {
-        let (key, words) = (Key { db: 0, name: "a".into() }, Vec::from_iter((0..1000).map(|n| Bytes::from(n.to_string()))));
+        let (key, words) = (
+            Key {
+                db: 0,
+                name: "a".into(),
+            },
+            Vec::from_iter((0..1000).map(|n| Bytes::from(n.to_string()))),
+        );
         let cases = [
-            [Effect::Push(key.clone(), End::Left, words.clone()), Effect::Pop(key.clone(), End::Left, 999)],
-            [Effect::SetFields(key.clone(), words.clone()), Effect::RemoveFields(key.clone(), words[1..].into())],
-            [Effect::AddMembers(key.clone(), words.clone()), Effect::RemoveMembers(key.clone(), words[1..].into())],
+            [
+                Effect::Push(key.clone(), End::Left, words.clone()),
+                Effect::Pop(key.clone(), End::Left, 999),
+            ],
+            [
+                Effect::SetFields(key.clone(), words.clone()),
+                Effect::RemoveFields(key.clone(), words[1..].into()),
+            ],
+            [
+                Effect::AddMembers(key.clone(), words.clone()),
+                Effect::RemoveMembers(key.clone(), words[1..].into()),
+            ],
         ];
         for effects in cases {
             let mut table = Table::default();

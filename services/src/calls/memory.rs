@@ -5,7 +5,8 @@ use cluster::{Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The owner remembers this many daemons of each node. Messages of earlier ones cannot be under way any more.
+/// The owner remembers this many daemons of each node. Messages of earlier ones cannot be under way
+/// any more.
 const CALLERS_MAX: usize = 4;
 
 /// One process of a daemon. It keeps its name through new incarnations.
@@ -46,17 +47,31 @@ pub(crate) struct Memory(Vec<Account>);
 
 impl Memory {
     fn account(&mut self, ticket: Ticket) -> &mut Account {
-        let at = self.0.iter().position(|account| account.caller == ticket.caller).unwrap_or_else(|| {
-            let own = Vec::from_iter((0..self.0.len()).filter(|at| self.0[*at].caller.node == ticket.caller.node));
-            if own.len() >= CALLERS_MAX {
-                self.0.remove(own[0]);
-            }
-            self.0.push(Account { caller: ticket.caller, floor: 0, answers: BTreeMap::new() });
-            self.0.len() - 1
-        });
+        let at = self
+            .0
+            .iter()
+            .position(|account| account.caller == ticket.caller)
+            .unwrap_or_else(|| {
+                let own = Vec::from_iter(
+                    (0..self.0.len()).filter(|at| self.0[*at].caller.node == ticket.caller.node),
+                );
+                if own.len() >= CALLERS_MAX {
+                    self.0.remove(own[0]);
+                }
+                self.0.push(Account {
+                    caller: ticket.caller,
+                    floor: 0,
+                    answers: BTreeMap::new(),
+                });
+                self.0.len() - 1
+            });
         let account = &mut self.0[at];
         account.floor = account.floor.max(ticket.floor);
-        while let Some(oldest) = account.answers.first_entry().filter(|oldest| *oldest.key() < account.floor) {
+        while let Some(oldest) = account
+            .answers
+            .first_entry()
+            .filter(|oldest| *oldest.key() < account.floor)
+        {
             oldest.remove();
         }
         account
@@ -73,7 +88,11 @@ impl Memory {
 
     /// The size of all answers.
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.iter().flat_map(|account| account.answers.values()).map(|answer| answer.len() as u64).sum()
+        self.0
+            .iter()
+            .flat_map(|account| account.answers.values())
+            .map(|answer| answer.len() as u64)
+            .sum()
     }
 
     pub(crate) fn remember(&mut self, ticket: Ticket, answer: Bytes) {
@@ -87,12 +106,25 @@ mod tests {
 
     #[test]
     fn answers_stay_while_their_caller_waits() {
-        let ticket =
-            |began, number, floor| Ticket { caller: Caller { node: NodeId(1), life: Incarnation(1), began }, number, floor };
+        let ticket = |began, number, floor| Ticket {
+            caller: Caller {
+                node: NodeId(1),
+                life: Incarnation(1),
+                began,
+            },
+            number,
+            floor,
+        };
         let mut memory = Memory::default();
         memory.remember(ticket(0, 5, 5), "five".into());
-        assert_eq!([ticket(0, 6, 5), ticket(1, 5, 5)].map(|ticket| memory.recall(ticket)), [Recall::New, Recall::New]);
-        assert_eq!(memory.recall(ticket(0, 5, 4)), Recall::Answered("five".into()));
+        assert_eq!(
+            [ticket(0, 6, 5), ticket(1, 5, 5)].map(|ticket| memory.recall(ticket)),
+            [Recall::New, Recall::New]
+        );
+        assert_eq!(
+            memory.recall(ticket(0, 5, 4)),
+            Recall::Answered("five".into())
+        );
         memory.recall(ticket(0, 7, 6));
         assert_eq!(memory.recall(ticket(0, 5, 5)), Recall::Outdated);
         (0..100).for_each(|began| memory.remember(ticket(began, 9, 9), Bytes::new()));

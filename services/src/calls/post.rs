@@ -12,7 +12,8 @@ use tokio::sync::{Notify, Semaphore};
 const PIECE_BYTES: usize = 1 << 20;
 /// The number of pieces that may wait in the transport.
 const PIECES_MAX: usize = 8;
-/// From this size on, senders keep their notes back. A call that is repeated meanwhile then gets only one answer.
+/// From this size on, senders keep their notes back. A call that is repeated meanwhile then gets
+/// only one answer.
 const BACKLOG_BYTES: usize = 4 << 20;
 /// An outbox of this size takes no further note.
 const OUTBOX_BYTES_MAX: usize = 64 << 20;
@@ -30,7 +31,10 @@ pub(super) struct Post(Mutex<VecMap<NodeId, Arc<Outbox>>>);
 impl Post {
     /// Whether the outbox for a node surely takes the notes of one more batch.
     pub(super) fn has_space(&self, to: NodeId) -> bool {
-        self.0.lock().get(&to).is_none_or(|outbox| outbox.bytes.lock().len() < BACKLOG_BYTES)
+        self.0
+            .lock()
+            .get(&to)
+            .is_none_or(|outbox| outbox.bytes.lock().len() < BACKLOG_BYTES)
     }
 
     pub(super) fn send(&self, node: &Node, to: NodeId, note: Note) {
@@ -59,9 +63,18 @@ impl Outbox {
             tokio::task::yield_now().await;
             let whole = Bytes::from(std::mem::take(&mut *self.bytes.lock()));
             for (offset, piece) in (0..).step_by(PIECE_BYTES).zip(whole.chunks(PIECE_BYTES)) {
-                let head = postcard::to_stdvec::<(usize, usize)>(&(offset, whole.len())).unwrap_or_default();
-                let message = Message { head: head.into(), parts: vec![whole.slice_ref(piece)] };
-                transport.send_counted(to, Channel::Call, message, Box::new(window.clone().acquire_owned().await));
+                let head = postcard::to_stdvec::<(usize, usize)>(&(offset, whole.len()))
+                    .unwrap_or_default();
+                let message = Message {
+                    head: head.into(),
+                    parts: vec![whole.slice_ref(piece)],
+                };
+                transport.send_counted(
+                    to,
+                    Channel::Call,
+                    message,
+                    Box::new(window.clone().acquire_owned().await),
+                );
             }
         }
     }
@@ -74,16 +87,28 @@ struct Inbox {
 }
 
 pub(super) fn listen(calls: &Arc<Calls>) {
-    let inbox = Inbox { calls: Arc::downgrade(calls), pieces: Mutex::default() };
-    calls.node.cluster().transport().register(Channel::Call, Arc::new(inbox));
+    let inbox = Inbox {
+        calls: Arc::downgrade(calls),
+        pieces: Mutex::default(),
+    };
+    calls
+        .node
+        .cluster()
+        .transport()
+        .register(Channel::Call, Arc::new(inbox));
 }
 
 impl Inbox {
     /// Returns the whole after its last piece. A lost piece loses the whole.
     fn assemble(&self, from: Peer, mut message: Message) -> Option<Bytes> {
-        let ((offset, length), piece) = (postcard::from_bytes::<(usize, usize)>(&message.head).ok()?, message.parts.pop()?);
+        let ((offset, length), piece) = (
+            postcard::from_bytes::<(usize, usize)>(&message.head).ok()?,
+            message.parts.pop()?,
+        );
         let mut pieces = self.pieces.lock();
-        let before = pieces.remove(&from.node).filter(|(session, bytes)| (*session, bytes.len()) == (from.session, offset));
+        let before = pieces
+            .remove(&from.node)
+            .filter(|(session, bytes)| (*session, bytes.len()) == (from.session, offset));
         let mut whole = match before {
             Some((_, bytes)) => bytes,
             None if piece.len() == length => return Some(piece),
@@ -100,7 +125,9 @@ impl Inbox {
 
 impl Receiver for Inbox {
     fn receive(&self, from: Peer, message: Message) {
-        let Some((calls, whole)) = self.calls.upgrade().zip(self.assemble(from, message)) else { return };
+        let Some((calls, whole)) = self.calls.upgrade().zip(self.assemble(from, message)) else {
+            return;
+        };
         let mut rest = &whole[..];
         while let Ok((note, after)) = postcard::take_from_bytes(rest) {
             calls.receive(note);
@@ -109,6 +136,9 @@ impl Receiver for Inbox {
     }
 
     fn session_ended(&self, node: NodeId) {
-        self.calls.upgrade().into_iter().for_each(|calls| calls.session_ended(node));
+        self.calls
+            .upgrade()
+            .into_iter()
+            .for_each(|calls| calls.session_ended(node));
     }
 }

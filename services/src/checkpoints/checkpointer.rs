@@ -39,8 +39,14 @@ impl Checkpointer {
 
     pub(crate) fn report(&self, change: impl FnOnce(&mut Inside)) {
         self.insides.send_if_modified(|insides| {
-            let old = insides.get(&self.service.name).filter(|old| old.born == self.service.born).cloned();
-            let mut new = old.clone().unwrap_or(Inside { born: self.service.born, ..Inside::default() });
+            let old = insides
+                .get(&self.service.name)
+                .filter(|old| old.born == self.service.born)
+                .cloned();
+            let mut new = old.clone().unwrap_or(Inside {
+                born: self.service.born,
+                ..Inside::default()
+            });
             change(&mut new);
             let has_changed = old.as_ref() != Some(&new);
             insides.insert(self.service.name.clone(), new);
@@ -68,36 +74,72 @@ pub(crate) struct Checkpointers {
 
 impl Checkpointers {
     pub(crate) fn new() -> Checkpointers {
-        Checkpointers { tasks: JoinSet::new(), running: BTreeMap::new(), insides: Arc::new(watch::Sender::new(Insides::new())) }
+        Checkpointers {
+            tasks: JoinSet::new(),
+            running: BTreeMap::new(),
+            insides: Arc::new(watch::Sender::new(Insides::new())),
+        }
     }
 
-    /// Runs a task for each shim that the resource group may have. A service that retires still needs its task.
-    pub(crate) fn follow(&mut self, services: &Arc<Services>, all: &[Service], (group, term, life): (&Name, Term, Incarnation)) {
-        let wanted = Vec::from_iter(all.iter().filter(|service| service.group == *group && service.has_shim()));
-        let is_wanted =
-            |(name, born): &(Name, Edition)| wanted.iter().any(|service| (&service.name, service.born) == (name, *born));
-        self.running.iter().filter(|(key, _)| !is_wanted(key)).for_each(|(_, task)| task.abort());
+    /// Runs a task for each shim that the resource group may have. A service that retires still
+    /// needs its task.
+    pub(crate) fn follow(
+        &mut self,
+        services: &Arc<Services>,
+        all: &[Service],
+        (group, term, life): (&Name, Term, Incarnation),
+    ) {
+        let wanted = Vec::from_iter(
+            all.iter()
+                .filter(|service| service.group == *group && service.has_shim()),
+        );
+        let is_wanted = |(name, born): &(Name, Edition)| {
+            wanted
+                .iter()
+                .any(|service| (&service.name, service.born) == (name, *born))
+        };
+        self.running
+            .iter()
+            .filter(|(key, _)| !is_wanted(key))
+            .for_each(|(_, task)| task.abort());
         self.running.retain(|key, _| is_wanted(key));
         while self.tasks.try_join_next().is_some() {}
         for service in wanted {
-            self.running.entry((service.name.clone(), service.born)).or_insert_with(|| {
-                let (services, service, insides) = (services.clone(), service.clone(), self.insides.clone());
-                let checkpointer = Checkpointer { services, service, term, life, insides };
-                if checkpointer.service.kind() == GroupKind::Kept {
-                    self.tasks.spawn(checkpoints::attend(checkpointer))
-                } else {
-                    self.tasks.spawn(troupes::relay(checkpointer))
-                }
-            });
+            self.running
+                .entry((service.name.clone(), service.born))
+                .or_insert_with(|| {
+                    let (services, service, insides) =
+                        (services.clone(), service.clone(), self.insides.clone());
+                    let checkpointer = Checkpointer {
+                        services,
+                        service,
+                        term,
+                        life,
+                        insides,
+                    };
+                    if checkpointer.service.kind() == GroupKind::Kept {
+                        self.tasks.spawn(checkpoints::attend(checkpointer))
+                    } else {
+                        self.tasks.spawn(troupes::relay(checkpointer))
+                    }
+                });
         }
     }
 
     /// Completes the orders for a supervisor.
     pub(crate) fn describe(&self, orders: &mut Orders) {
         let insides = self.insides.borrow();
-        for member in orders.members.iter_mut().filter(|member| member.spec.is_kept()) {
-            let inside = insides.get(&member.name).filter(|inside| inside.born == member.born);
-            member.phase = inside.map(|inside| inside.phase.clone()).unwrap_or_default();
+        for member in orders
+            .members
+            .iter_mut()
+            .filter(|member| member.spec.is_kept())
+        {
+            let inside = insides
+                .get(&member.name)
+                .filter(|inside| inside.born == member.born);
+            member.phase = inside
+                .map(|inside| inside.phase.clone())
+                .unwrap_or_default();
         }
     }
 
@@ -105,15 +147,30 @@ impl Checkpointers {
     pub(crate) fn complete(&self, progress: &mut Progress) {
         let insides = self.insides.borrow();
         for (name, born) in self.running.keys() {
-            let Some(member) = progress.members.get_mut(name) else { continue };
-            member.inside = insides.get(name).filter(|inside| inside.born == *born).cloned();
-            match member.inside.as_ref().map_or(&Phase::Unknown, |inside| &inside.phase) {
+            let Some(member) = progress.members.get_mut(name) else {
+                continue;
+            };
+            member.inside = insides
+                .get(name)
+                .filter(|inside| inside.born == *born)
+                .cloned();
+            match member
+                .inside
+                .as_ref()
+                .map_or(&Phase::Unknown, |inside| &inside.phase)
+            {
                 _ if member.state != ServiceState::Running => {}
                 Phase::Running => {}
-                Phase::Unknown => (member.state, member.reason) = (ServiceState::Starting, Reason::NotReady),
-                Phase::Restoring => (member.state, member.reason) = (ServiceState::Starting, Reason::Restoring),
+                Phase::Unknown => {
+                    (member.state, member.reason) = (ServiceState::Starting, Reason::NotReady)
+                }
+                Phase::Restoring => {
+                    (member.state, member.reason) = (ServiceState::Starting, Reason::Restoring)
+                }
                 Phase::Done => member.state = ServiceState::Done,
-                Phase::Stuck(why) => (member.state, member.reason) = (ServiceState::Stuck, why.clone()),
+                Phase::Stuck(why) => {
+                    (member.state, member.reason) = (ServiceState::Stuck, why.clone())
+                }
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Takes a checkpoint before a change interrupts a kept service.
 //!
-//! The shim takes another one at its end. But that one comes after the change, so its failure could refuse nothing, and warn
-//! nobody.
+//! The shim takes another one at its end. But that one comes after the change, so its failure could
+//! refuse nothing, and warn nobody.
 
 use super::report::{Inside, Phase};
 use crate::admin::{Answers, find};
@@ -15,51 +15,96 @@ use bytes::Bytes;
 use node::failure::{Failure, Outcome};
 use tokio::time::Instant;
 
-/// Refuses checkpoints for another user than root, unless `known` has them already. No trial has restored such a program, and a
-/// restore that fails would cost all its work.
+/// Refuses checkpoints for another user than root, unless `known` has them already. No trial has
+/// restored such a program, and a restore that fails would cost all its work.
 pub(crate) fn check_user(spec: &Spec, known: Option<&Spec>) -> Result<(), Mistake> {
-    if !spec.is_kept() || spec.user() == ROOT || known.is_some_and(|known| known.is_kept() && known.user() == spec.user()) {
+    if !spec.is_kept()
+        || spec.user() == ROOT
+        || known.is_some_and(|known| known.is_kept() && known.user() == spec.user())
+    {
         return Ok(());
     }
-    Err(Mistake::new("user", "--keep and --hold are proven only for root; leave out either the user or the checkpoints"))
+    Err(Mistake::new(
+        "user",
+        "--keep and --hold are proven only for root; leave out either the user or the checkpoints",
+    ))
 }
 
 impl World {
     pub(crate) fn awaits_trial(&self, service: &Service) -> bool {
-        self.offers.keys().any(|node| self.why_not(*node, service) == Some(Lack::TriesCriu))
+        self.offers
+            .keys()
+            .any(|node| self.why_not(*node, service) == Some(Lack::TriesCriu))
     }
 
     /// Whether a service must end its program on the way to `next`, and then continue it.
     pub(crate) fn interrupts(&self, old: &Service, next: &Catalog) -> bool {
-        let Some(new) = next.get(&old.name).filter(|new| new.born == old.born && self.holder(&old.group).is_some()) else {
+        let Some(new) = next
+            .get(&old.name)
+            .filter(|new| new.born == old.born && self.holder(&old.group).is_some())
+        else {
             return false;
         };
-        let Some(place) = next.active(&new.group).position(|other| other.name == new.name) else { return false };
-        let restarts = |new: &Service| self.catalog.get(&new.name).is_none_or(|old| old.edition != new.edition);
-        let is_kept_in = |world: &World| world.expected_orders(&old.group).is_some_and(|orders| orders.keeps(&old.name));
-        is_kept_in(self) && (next.active(&new.group).take(place + 1).any(restarts) || !is_kept_in(&self.with(next)))
+        let Some(place) = next
+            .active(&new.group)
+            .position(|other| other.name == new.name)
+        else {
+            return false;
+        };
+        let restarts = |new: &Service| {
+            self.catalog
+                .get(&new.name)
+                .is_none_or(|old| old.edition != new.edition)
+        };
+        let is_kept_in = |world: &World| {
+            world
+                .expected_orders(&old.group)
+                .is_some_and(|orders| orders.keeps(&old.name))
+        };
+        is_kept_in(self)
+            && (next.active(&new.group).take(place + 1).any(restarts)
+                || !is_kept_in(&self.with(next)))
     }
 }
 
 impl Services {
-    /// Waits until each node knows whether its CRIU works. A daemon that has just started would otherwise refuse a move.
+    /// Waits until each node knows whether its CRIU works. A daemon that has just started would
+    /// otherwise refuse a move.
     pub(crate) async fn until_tried(&self, answers: &Answers) -> Outcome<()> {
         let (mut pace, began) = (Pace::new(answers), Instant::now());
         loop {
             let world = self.look().await?;
-            if began.elapsed() >= SLACK || !world.catalog.services.iter().any(|service| world.awaits_trial(service)) {
+            if began.elapsed() >= SLACK
+                || !world
+                    .catalog
+                    .services
+                    .iter()
+                    .any(|service| world.awaits_trial(service))
+            {
                 return Ok(());
             }
-            pace.wait(|| format!("a node {}", Lack::TriesCriu), 0, 0).await;
+            pace.wait(|| format!("a node {}", Lack::TriesCriu), 0, 0)
+                .await;
         }
     }
 
     /// Waits for a new checkpoint of each service that the way to `next` interrupts.
-    pub(crate) async fn save_work(&self, world: &World, next: &Catalog, answers: &Answers) -> Outcome<()> {
-        for service in world.catalog.services.iter().filter(|service| service.spec.is_kept() && world.interrupts(service, next)) {
+    pub(crate) async fn save_work(
+        &self,
+        world: &World,
+        next: &Catalog,
+        answers: &Answers,
+    ) -> Outcome<()> {
+        for service in world
+            .catalog
+            .services
+            .iter()
+            .filter(|service| service.spec.is_kept() && world.interrupts(service, next))
+        {
             if let Some(why) = self.checkpoint(service, answers).await? {
                 return Err(Failure::new(format!(
-                    "service {0} would lose its work since its last checkpoint, because {why}; 'pulsar ha stop {0}' accepts that",
+                    "service {0} would lose its work since its last checkpoint, because {why}; \
+                     'pulsar ha stop {0}' accepts that",
                     service.name
                 )));
             }
@@ -67,14 +112,19 @@ impl Services {
         Ok(())
     }
 
-    /// Waits for a new checkpoint of a service, and of those that stop with it. Returns a further line for each failure.
+    /// Waits for a new checkpoint of a service, and of those that stop with it. Returns a further
+    /// line for each failure.
     pub(crate) async fn save_before_stop(&self, name: &Name, answers: &Answers) -> Outcome<String> {
         let (world, mut warnings) = (self.look().await?, String::new());
-        let ending = world.catalog.active(&find(&world.catalog, name)?.group).skip_while(|other| other.name != *name);
+        let ending = world
+            .catalog
+            .active(&find(&world.catalog, name)?.group)
+            .skip_while(|other| other.name != *name);
         for service in Vec::from_iter(ending.filter(|service| service.spec.is_kept())) {
             if let Some(why) = self.checkpoint(service, answers).await? {
                 warnings += &format!(
-                    "\nwarning: the checkpoints of {} have failed, because {why}; its next start takes its directory back, so copy its results first",
+                    "\nwarning: the checkpoints of {} have failed, because {why}; its next start \
+                     takes its directory back, so copy its results first",
                     service.name
                 );
             }
@@ -85,11 +135,21 @@ impl Services {
     /// Returns why the checkpoint has failed. A program that does not run needs none.
     async fn checkpoint(&self, service: &Service, answers: &Answers) -> Outcome<Option<String>> {
         let (name, mut pace) = (&service.name, Pace::new(answers));
-        let mut call = std::pin::pin!(self.calls.call(name, service.born, Bytes::new(), service.spec.stop_time()));
+        let mut call = std::pin::pin!(self.calls.call(
+            name,
+            service.born,
+            Bytes::new(),
+            service.spec.stop_time()
+        ));
         loop {
             match self.look().await?.inside(service) {
-                Some(Inside { trouble: Some(why), .. }) => return Ok(Some(why.clone())),
-                Some(Inside { phase: Phase::Running, .. }) => {}
+                Some(Inside {
+                    trouble: Some(why), ..
+                }) => return Ok(Some(why.clone())),
+                Some(Inside {
+                    phase: Phase::Running,
+                    ..
+                }) => {}
                 _ => return Ok(None),
             }
             tokio::select! {
@@ -107,9 +167,25 @@ mod tests {
 
     #[test]
     fn only_root_gets_new_checkpoints() {
-        let spec = |user: &str, hold| Spec { user: Some(user.into()), hold, ..Spec::default() };
-        assert!([spec(ROOT, true), spec("app", false)].iter().all(|new| check_user(new, None).is_ok()));
-        let before = [None, Some(spec("app", false)), Some(spec(ROOT, true)), Some(spec("app", true))];
-        assert_eq!(before.map(|known| check_user(&spec("app", true), known.as_ref()).is_ok()), [false, false, false, true]);
+        let spec = |user: &str, hold| Spec {
+            user: Some(user.into()),
+            hold,
+            ..Spec::default()
+        };
+        assert!(
+            [spec(ROOT, true), spec("app", false)]
+                .iter()
+                .all(|new| check_user(new, None).is_ok())
+        );
+        let before = [
+            None,
+            Some(spec("app", false)),
+            Some(spec(ROOT, true)),
+            Some(spec("app", true)),
+        ];
+        assert_eq!(
+            before.map(|known| check_user(&spec("app", true), known.as_ref()).is_ok()),
+            [false, false, false, true]
+        );
     }
 }

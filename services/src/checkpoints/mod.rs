@@ -1,12 +1,15 @@
-//! Stores the checkpoints of a service with `--keep` or `--hold`, and gives the newest one to its next shim.
+//! Stores the checkpoints of a service with `--keep` or `--hold`, and gives the newest one to its
+//! next shim.
 //!
-//! The journal has one whole checkpoint, and the changes of each later one. Another whole one replaces it at twice that size.
+//! The journal has one whole checkpoint, and the changes of each later one. Another whole one
+//! replaces it at twice that size.
 //!
-//! A [`shim`] runs the program, and its `checkpointer` in the daemon stores what the shim sends. `shell` is the process of a
-//! shim.
+//! A [`shim`] runs the program, and its `checkpointer` in the daemon stores what the shim sends.
+//! `shell` is the process of a shim.
 //!
 //! Invariants:
-//! - The shim hears that a checkpoint is stored only when it is durable. So does a command that has called for one.
+//! - The shim hears that a checkpoint is stored only when it is durable. So does a command that has
+//!   called for one.
 //! - The parts of a checkpoint without a commit never reach a shim.
 
 pub(crate) mod checkpointer;
@@ -48,7 +51,8 @@ impl From<Stage> for Phase {
     }
 }
 
-/// A checkpoint that has failed. Each attempt that does not fit takes the last space from other programs.
+/// A checkpoint that has failed. Each attempt that does not fit takes the last space from other
+/// programs.
 struct FailedCheckpoint {
     why: String,
     /// The space that it has taken in vain.
@@ -59,7 +63,9 @@ struct FailedCheckpoint {
 impl FailedCheckpoint {
     /// Whether the pool still has little more free space than the checkpoint took in vain.
     async fn lasts(&self, store: &Store) -> bool {
-        let is_short = |space: fs::StatFs| space.available * u64::from(space.block_size) < self.bytes + self.bytes / 4;
+        let is_short = |space: fs::StatFs| {
+            space.available * u64::from(space.block_size) < self.bytes + self.bytes / 4
+        };
         self.at.elapsed() < RETRY.1 && store.fs().stat_fs().await.is_ok_and(is_short)
     }
 }
@@ -83,35 +89,54 @@ pub(crate) async fn attend(checkpointer: Checkpointer) -> Infallible {
         }
         checkpointer.report(|inside| inside.phase = stage.map_or(Phase::Restoring, Phase::from));
         let mut unfinished = 0;
-        let Err(error) =
-            Box::pin(serve(&checkpointer, &mut pipe, stage.is_none(), &mut failed_checkpoint, &mut unfinished)).await
+        let Err(error) = Box::pin(serve(
+            &checkpointer,
+            &mut pipe,
+            stage.is_none(),
+            &mut failed_checkpoint,
+            &mut unfinished,
+        ))
+        .await
         else {
             checkpointer.report(|inside| inside.phase = Phase::Unknown);
             continue;
         };
         drop(pipe);
-        failed_checkpoint = Some(FailedCheckpoint { why: error.message.clone(), bytes: unfinished, at: Instant::now() });
+        failed_checkpoint = Some(FailedCheckpoint {
+            why: error.message.clone(),
+            bytes: unfinished,
+            at: Instant::now(),
+        });
         let mut trouble = None;
         checkpointer.report(|inside| match &inside.phase {
             Phase::Restoring => inside.phase = Phase::Stuck(Reason::CannotRestore(error.message)),
             Phase::Unknown => inside.phase = Phase::Stuck(Reason::NoFirstCheckpoint(error.message)),
             _ => trouble = Some(error.message),
         });
-        trouble.into_iter().for_each(|why| note_trouble(&checkpointer, why));
+        trouble
+            .into_iter()
+            .for_each(|why| note_trouble(&checkpointer, why));
         sleep(RETRY.0).await;
     }
 }
 
 async fn next_part(reader: &mut Reader<'_>) -> Outcome<Option<Part>> {
     let record = reader.next().await?;
-    record.map(|record| postcard::from_bytes(&record)).transpose().context(|| "a newer version has written its checkpoint".into())
+    record
+        .map(|record| postcard::from_bytes(&record))
+        .transpose()
+        .context(|| "a newer version has written its checkpoint".into())
 }
 
 /// Returns the newest commit, and the numbers of the records of all complete checkpoints.
 async fn survey(reader: &mut Reader<'_>) -> Outcome<(Option<Commit>, Vec<Range<usize>>)> {
     let (mut newest, mut complete, mut first, mut number) = (None, Vec::new(), 0, 0);
     while let Some(part) = next_part(reader).await? {
-        first = if part.opening.is_some() { number } else { first };
+        first = if part.opening.is_some() {
+            number
+        } else {
+            first
+        };
         number += 1;
         if let Some(commit) = part.commit {
             newest = Some(commit);
@@ -130,12 +155,20 @@ async fn serve(
     unfinished: &mut u64,
 ) -> Outcome<()> {
     let node = &checkpointer.services.node;
-    let (store, key, is_held) =
-        (Store::wait_for(node, &checkpointer.service).await?, checkpointer.service.data_key(), || checkpointer.is_held());
+    let (store, key, is_held) = (
+        Store::wait_for(node, &checkpointer.service).await?,
+        checkpointer.service.data_key(),
+        || checkpointer.is_held(),
+    );
     let files = Files::open(&store, &key).await?;
     let mut reader = files.read().await?;
     let (newest, complete) = survey(&mut reader).await?;
-    let mut journal = reader.into_journal(&is_held, node.wall_clock() ^ u64::from(checkpointer.term.0) << 32).await?;
+    let mut journal = reader
+        .into_journal(
+            &is_held,
+            node.wall_clock() ^ u64::from(checkpointer.term.0) << 32,
+        )
+        .await?;
     if must_begin {
         let _ = pipe.to.send(ToShim::Begin(newest.clone())).await;
         match newest {
@@ -143,8 +176,12 @@ async fn serve(
             Some(commit) => send_pieces(files.read().await?, &complete, commit, pipe).await?,
         }
     }
-    let (calls, mut draft, mut due, mut committed) = (&checkpointer.services.calls, None, None, journal.bytes());
-    let (mut inbox, mut callers) = (calls.open(&checkpointer.service.name, checkpointer.term), Vec::new());
+    let (calls, mut draft, mut due, mut committed) =
+        (&checkpointer.services.calls, None, None, journal.bytes());
+    let (mut inbox, mut callers) = (
+        calls.open(&checkpointer.service.name, checkpointer.term),
+        Vec::new(),
+    );
     loop {
         let message = tokio::select! {
             biased;
@@ -178,8 +215,11 @@ async fn serve(
             }
             Some(FromShim::Part(part)) => {
                 due = due.map(|due: Instant| due.max(Instant::now() + LATE));
-                // One part fits into the space that a failure gives back. It may say that the program is done.
-                if let Some(last) = failed_checkpoint.as_ref().filter(|_| part.opening.is_some())
+                // One part fits into the space that a failure gives back. It may say that the
+                // program is done.
+                if let Some(last) = failed_checkpoint
+                    .as_ref()
+                    .filter(|_| part.opening.is_some())
                     && (part.commit.is_some() || !Box::pin(last.lasts(&store)).await)
                 {
                     *failed_checkpoint = None;
@@ -190,7 +230,11 @@ async fn serve(
                     }
                     continue;
                 }
-                *unfinished += part.pieces.iter().map(|piece| piece.bytes.len() as u64).sum::<u64>();
+                *unfinished += part
+                    .pieces
+                    .iter()
+                    .map(|piece| piece.bytes.len() as u64)
+                    .sum::<u64>();
                 if let Err(error) = Box::pin(store_part(&mut journal, &mut draft, &part)).await {
                     // The parts of a checkpoint that does not fit would keep the pool full.
                     if let Err(error) = Box::pin(journal.abandon(committed)).await {
@@ -201,41 +245,76 @@ async fn serve(
                 let Some(commit) = part.commit else { continue };
                 (committed, *unfinished) = (journal.bytes(), 0);
                 let is_long = journal.bytes() > 2 * journal.base_bytes() + CHANGES_BYTES;
-                let _ = pipe.to.send(ToShim::Stored(if is_long { Opening::Whole } else { Opening::Changes })).await;
+                let _ = pipe
+                    .to
+                    .send(ToShim::Stored(if is_long {
+                        Opening::Whole
+                    } else {
+                        Opening::Changes
+                    }))
+                    .await;
                 due = commit.next_in.map(|time| Instant::now() + 2 * time + LATE);
                 note_commit(checkpointer, commit);
-                callers.drain(..).for_each(|caller| calls.answer(&caller, Bytes::new()));
+                callers
+                    .drain(..)
+                    .for_each(|caller| calls.answer(&caller, Bytes::new()));
             }
         }
     }
 }
 
-async fn send_pieces(mut reader: Reader<'_>, complete: &[Range<usize>], commit: Commit, pipe: &Pipe) -> Outcome<()> {
+async fn send_pieces(
+    mut reader: Reader<'_>,
+    complete: &[Range<usize>],
+    commit: Commit,
+    pipe: &Pipe,
+) -> Outcome<()> {
     let mut number = 0;
     for records in complete {
         while number < records.end
             && let Some(part) = next_part(&mut reader).await?
         {
             if records.contains(&number) {
-                let _ = pipe.to.send(ToShim::Part(Part { pieces: part.pieces, ..Part::default() })).await;
+                let _ = pipe
+                    .to
+                    .send(ToShim::Part(Part {
+                        pieces: part.pieces,
+                        ..Part::default()
+                    }))
+                    .await;
             }
             number += 1;
         }
     }
-    let _ = pipe.to.send(ToShim::Part(Part { commit: Some(commit), ..Part::default() })).await;
+    let _ = pipe
+        .to
+        .send(ToShim::Part(Part {
+            commit: Some(commit),
+            ..Part::default()
+        }))
+        .await;
     Ok(())
 }
 
 /// `draft` is the volume of a whole checkpoint that has no commit yet.
-async fn store_part(journal: &mut Journal<'_>, draft: &mut Option<Volume>, part: &Part) -> Outcome<()> {
-    let (writer, record) = (journal.writer, postcard::to_stdvec(part).context(|| "cannot encode a checkpoint".into())?);
+async fn store_part(
+    journal: &mut Journal<'_>,
+    draft: &mut Option<Volume>,
+    part: &Part,
+) -> Outcome<()> {
+    let (writer, record) = (
+        journal.writer,
+        postcard::to_stdvec(part).context(|| "cannot encode a checkpoint".into())?,
+    );
     if part.opening.is_some() && draft.take().is_some() {
         writer.free(journal.draft()).await?;
     }
     if part.opening == Some(Opening::Whole) {
         *draft = Some(journal.draft());
     }
-    let Some(volume) = draft else { return journal.append(&record).await };
+    let Some(volume) = draft else {
+        return journal.append(&record).await;
+    };
     writer.add(volume, &record).await?;
     if let Some(whole) = draft.take_if(|_| part.commit.is_some()) {
         journal.switch(whole).await?;
@@ -245,7 +324,10 @@ async fn store_part(journal: &mut Journal<'_>, draft: &mut Option<Volume>, part:
 }
 
 fn note_trouble(checkpointer: &Checkpointer, why: String) {
-    let (name, events) = (&checkpointer.service.name, checkpointer.services.node.events());
+    let (name, events) = (
+        &checkpointer.service.name,
+        checkpointer.services.node.events(),
+    );
     checkpointer.report(|inside| {
         if inside.trouble.replace(why.clone()).is_none() {
             let text = format!("the checkpoints of service {name} fail: {why}");
@@ -258,7 +340,9 @@ fn note_commit(checkpointer: &Checkpointer, commit: Commit) {
     let now = checkpointer.services.node.wall_clock() / 1_000_000_000;
     checkpointer.report(|inside| {
         (inside.trouble, inside.libraries) = (None, Some(commit.libraries));
-        let recent = inside.checkpoint_at.filter(|last| last.abs_diff(now) < PRECISION_S);
+        let recent = inside
+            .checkpoint_at
+            .filter(|last| last.abs_diff(now) < PRECISION_S);
         inside.checkpoint_at = (commit.stage != Stage::Unborn).then(|| recent.unwrap_or(now));
         inside.phase = commit.stage.into();
     });

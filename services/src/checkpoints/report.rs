@@ -44,7 +44,11 @@ pub struct Inside {
 impl World {
     /// The libraries of a service's last checkpoint, with their fingerprints.
     pub(crate) fn libraries(&self, service: &Service) -> impl Iterator<Item = (&String, &String)> {
-        self.records.get(&service.group).and_then(|record| record.checkpoint(service)?.libraries.as_ref()).into_iter().flatten()
+        self.records
+            .get(&service.group)
+            .and_then(|record| record.checkpoint(service)?.libraries.as_ref())
+            .into_iter()
+            .flatten()
     }
 
     /// Why a service's checkpoints fail.
@@ -54,28 +58,57 @@ impl World {
 
     /// The state of the program in a service's shim.
     pub(crate) fn inside(&self, service: &Service) -> Option<&Inside> {
-        self.live(&service.group)?.progress.members.get(&service.name)?.inside.as_ref()
+        self.live(&service.group)?
+            .progress
+            .members
+            .get(&service.name)?
+            .inside
+            .as_ref()
     }
 
-    pub(crate) fn checkpoint_problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {
-        let (name, what) = (&service.name, format!("service {} {}", service.name, status.reason));
-        let down = |what, action| Some(Problem { code: "service_down".into(), level: Level::Bad, what, action });
+    pub(crate) fn checkpoint_problem(
+        &self,
+        service: &Service,
+        status: &ServiceStatus,
+    ) -> Option<Problem> {
+        let (name, what) = (
+            &service.name,
+            format!("service {} {}", service.name, status.reason),
+        );
+        let down = |what, action| {
+            Some(Problem {
+                code: "service_down".into(),
+                level: Level::Bad,
+                what,
+                action,
+            })
+        };
         match (status.state, self.state_of(service).1) {
             (ServiceState::Done, _) if service.spec.keep.is_none() => down(
                 format!("service {name} has exited with code 0, so its clients get no answer"),
                 format!("run 'pulsar ha start {name} --anew', or remove it"),
             ),
-            (ServiceState::Stuck, Reason::CannotRestore(_) | Reason::NoFirstCheckpoint(_)) => {
-                down(what, format!("correct the cause; 'pulsar ha start {name} --anew' gives its checkpoint up"))
-            }
-            (ServiceState::Running | ServiceState::Failing, _) if self.trouble(service).is_some() => {
+            (ServiceState::Stuck, Reason::CannotRestore(_) | Reason::NoFirstCheckpoint(_)) => down(
+                what,
+                format!(
+                    "correct the cause; 'pulsar ha start {name} --anew' gives its checkpoint up"
+                ),
+            ),
+            (ServiceState::Running | ServiceState::Failing, _)
+                if self.trouble(service).is_some() =>
+            {
                 let effect = match status.checkpoint_at {
                     _ if service.spec.hold => "its clients get no answer",
                     Some(_) => "a failure loses its work since the last one",
                     None => "a failure loses all its work",
                 };
                 let action = format!("correct the cause; until then, {effect}");
-                Some(Problem { code: "checkpoint_failing".into(), level: Level::Bad, what, action })
+                Some(Problem {
+                    code: "checkpoint_failing".into(),
+                    level: Level::Bad,
+                    what,
+                    action,
+                })
             }
             _ => None,
         }

@@ -1,11 +1,11 @@
 //! The messages between a daemon and a *shim*.
 //!
-//! A shim is the parent of one program, and process 1 of its own namespaces. So it can checkpoint the program, and restore it
-//! with the same process ids. The supervisor runs it in place of the program. The resource group's daemon connects to it, and
-//! connects again after a restart.
+//! A shim is the parent of one program, and process 1 of its own namespaces. So it can checkpoint
+//! the program, and restore it with the same process ids. The supervisor runs it in place of the
+//! program. The resource group's daemon connects to it, and connects again after a restart.
 //!
-//! Invariant: a shim outlives upgrades, and journals store [`Part`]s. So these types never change, and new variants go to the
-//! end.
+//! Invariant: a shim outlives upgrades, and journals store [`Part`]s. So these types never change,
+//! and new variants go to the end.
 
 use crate::groups::catalog::Edition;
 use bytes::Bytes;
@@ -52,7 +52,8 @@ pub struct Commit {
     pub stage: Stage,
     /// The shim's own description of the files.
     pub manifest: Bytes,
-    /// The fingerprints of the files that the program has mapped outside its directory, by their paths.
+    /// The fingerprints of the files that the program has mapped outside its directory, by their
+    /// paths.
     pub libraries: BTreeMap<String, String>,
     /// The time until the next checkpoint, unless only held packets cause one.
     pub next_in: Option<Duration>,
@@ -67,7 +68,8 @@ pub enum Opening {
     Changes,
 }
 
-/// A part of a checkpoint, and a record of its journal. A checkpoint counts once its commit is durable.
+/// A part of a checkpoint, and a record of its journal. A checkpoint counts once its commit is
+/// durable.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Part {
     /// Set in the first part.
@@ -81,7 +83,8 @@ pub struct Part {
 /// From the daemon to the shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToShim {
-    /// Continue from this checkpoint, or else start the program. Parts follow a checkpoint, up to one with the commit.
+    /// Continue from this checkpoint, or else start the program. Parts follow a checkpoint, up to
+    /// one with the commit.
     Begin(Option<Commit>),
     /// Write these pieces.
     Part(Part),
@@ -100,7 +103,8 @@ pub enum ToShim {
 /// From the shim to the daemon.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum FromShim {
-    /// The first message: the run that the shim belongs to, and its stage unless it waits for `Begin`.
+    /// The first message: the run that the shim belongs to, and its stage unless it waits for
+    /// `Begin`.
     Hello(Edition, Option<Stage>),
     /// A part of a new checkpoint. The first checkpoint on each connection is whole.
     Part(Part),

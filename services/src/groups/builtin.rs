@@ -1,7 +1,7 @@
 //! Resource groups that run in their owner's daemon, without a supervisor.
 //!
-//! Such a group has no address and no program. The fence for files keeps its writes apart from a successor's, and the node's
-//! lease its reads. So a successor needs no wait.
+//! Such a group has no address and no program. The fence for files keeps its writes apart from a
+//! successor's, and the node's lease its reads. So a successor needs no wait.
 
 use super::catalog::{Service, Term};
 use crate::kind::GroupKind;
@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep};
 const LOOK: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// How often the resource group's record follows its figures.
 const FIGURES_EVERY: Duration = Duration::from_secs(3);
-/// A built-in group reports after each batch of calls. After this time without a report, it counts as stalled.
+/// A built-in group reports after each batch of calls. After this time without a report, it counts
+/// as stalled.
 const STALL: Duration = Duration::from_secs(15);
 /// The failures of earlier terms expire after this time.
 const STEADY: Duration = Duration::from_secs(60);
@@ -48,9 +49,22 @@ pub(crate) struct BuiltinTerm<'a> {
 }
 
 impl<'a> BuiltinTerm<'a> {
-    pub(crate) fn new(services: &'a Services, service: Service, term: Term, is_held: Allowed<'a>) -> BuiltinTerm<'a> {
+    pub(crate) fn new(
+        services: &'a Services,
+        service: Service,
+        term: Term,
+        is_held: Allowed<'a>,
+    ) -> BuiltinTerm<'a> {
         let (spec, reported_at) = (service.spec.clone().into(), Instant::now().into());
-        BuiltinTerm { services, spec, service, term, is_held, figures: watch::Sender::new(None), reported_at }
+        BuiltinTerm {
+            services,
+            spec,
+            service,
+            term,
+            is_held,
+            figures: watch::Sender::new(None),
+            reported_at,
+        }
     }
 
     /// Looks at the newest description.
@@ -80,14 +94,21 @@ impl<'a> BuiltinTerm<'a> {
     /// Says that the resource group serves calls. Mere numbers reach the record only now and then.
     pub(crate) fn report(&self, new: Figures) {
         *self.reported_at.lock() = Instant::now();
-        self.figures.send_if_modified(|figures| match (figures.replace(new), &*figures) {
-            (Some(Figures::Troupe(old)), Some(Figures::Troupe(new))) => old.health() != new.health(),
-            (old, _) => old.is_none(),
-        });
+        self.figures
+            .send_if_modified(|figures| match (figures.replace(new), &*figures) {
+                (Some(Figures::Troupe(old)), Some(Figures::Troupe(new))) => {
+                    old.health() != new.health()
+                }
+                (old, _) => old.is_none(),
+            });
     }
 
     /// Runs the resource group until it must yield, and tells each change of its progress.
-    pub(crate) async fn run(&self, progress: Progress, tell: impl FnMut(&Progress)) -> Result<(), Reason> {
+    pub(crate) async fn run(
+        &self,
+        progress: Progress,
+        tell: impl FnMut(&Progress),
+    ) -> Result<(), Reason> {
         let work: cluster::BoxFuture<'_, _> = if self.service.kind() == GroupKind::Partition {
             Box::pin(crate::kv::own(self))
         } else {
@@ -100,20 +121,41 @@ impl<'a> BuiltinTerm<'a> {
         }
     }
 
-    async fn follow(&self, mut progress: Progress, mut tell: impl FnMut(&Progress)) -> Result<(), Reason> {
+    async fn follow(
+        &self,
+        mut progress: Progress,
+        mut tell: impl FnMut(&Progress),
+    ) -> Result<(), Reason> {
         let (services, name) = (self.services, &self.service.name);
-        let (mut worlds, mut plans, mut figures) =
-            (services.world.subscribe(), services.plans.subscribe(), self.figures.subscribe());
+        let (mut worlds, mut plans, mut figures) = (
+            services.world.subscribe(),
+            services.plans.subscribe(),
+            self.figures.subscribe(),
+        );
         let (began, mut figures_at) = (Instant::now(), Instant::now());
         loop {
             if !(self.is_held)() {
                 return Err(Reason::NodeDead);
             }
             let world = worlds.borrow_and_update().clone().unwrap_or_default();
-            let orders = world.orders(name, (services.node.cluster().local(), self.term), &services.means(), &progress);
-            let service = world.catalog.get(name).filter(|service| service.born == self.service.born);
-            let Some((orders, service)) = orders.zip(service).filter(|_| !plans.borrow_and_update().closes) else {
-                progress.members.values_mut().for_each(|member| member.runs = None);
+            let orders = world.orders(
+                name,
+                (services.node.cluster().local(), self.term),
+                &services.means(),
+                &progress,
+            );
+            let service = world
+                .catalog
+                .get(name)
+                .filter(|service| service.born == self.service.born);
+            let Some((orders, service)) = orders
+                .zip(service)
+                .filter(|_| !plans.borrow_and_update().closes)
+            else {
+                progress
+                    .members
+                    .values_mut()
+                    .for_each(|member| member.runs = None);
                 tell(&progress);
                 return Ok(());
             };
@@ -121,14 +163,28 @@ impl<'a> BuiltinTerm<'a> {
             if figures_at <= Instant::now() {
                 let has_changed = match figures.borrow_and_update().clone() {
                     Some(Figures::Store(usage)) => progress.usage.replace(usage) != progress.usage,
-                    Some(Figures::Troupe(roster)) => progress.roster.replace(roster) != progress.roster,
+                    Some(Figures::Troupe(roster)) => {
+                        progress.roster.replace(roster) != progress.roster
+                    }
                     None => false,
                 };
-                figures_at = Instant::now() + if has_changed { FIGURES_EVERY } else { Duration::ZERO };
+                figures_at = Instant::now()
+                    + if has_changed {
+                        FIGURES_EVERY
+                    } else {
+                        Duration::ZERO
+                    };
             }
             let (state, reason) = state_of(&progress, self.reported_at.lock().elapsed());
-            let own = Condition { state, reason, runs: Some(service.edition), starts: 1, inside: None };
-            (progress.edition, progress.basis, progress.members) = (orders.edition, orders.basis, [(name.clone(), own)].into());
+            let own = Condition {
+                state,
+                reason,
+                runs: Some(service.edition),
+                starts: 1,
+                inside: None,
+            };
+            (progress.edition, progress.basis, progress.members) =
+                (orders.edition, orders.basis, [(name.clone(), own)].into());
             progress.is_steady = state == ServiceState::Running && began.elapsed() >= STEADY;
             tell(&progress);
             tokio::select! {
@@ -158,7 +214,10 @@ mod tests {
 
     #[test]
     fn a_stalled_store_is_not_running() {
-        let progress = Progress { usage: Some(Usage::default()), ..Progress::default() };
+        let progress = Progress {
+            usage: Some(Usage::default()),
+            ..Progress::default()
+        };
         let states = [LOOK.1, STALL].map(|age| state_of(&progress, age).0);
         assert_eq!(states, [ServiceState::Running, ServiceState::Starting]);
     }

@@ -1,7 +1,8 @@
 //! Everything that the administrator wants: all services in their order, and the nodes on standby.
 //!
 //! Invariants:
-//! - Each service stands after those that it names in `with` and `after`. So no start waits in a cycle.
+//! - Each service stands after those that it names in `with` and `after`. So no start waits in a
+//!   cycle.
 //! - No two services have the same address or unit.
 
 use crate::kind::GroupKind;
@@ -47,7 +48,8 @@ pub(crate) struct Move {
     pub from: Option<NodeId>,
 }
 
-/// A service in the catalog, or one part of a store or a troupe. All parts have the description of the whole.
+/// A service in the catalog, or one part of a store or a troupe. All parts have the description of
+/// the whole.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Service {
     pub name: Name,
@@ -103,12 +105,16 @@ impl Catalog {
     }
 
     pub(crate) fn get_mut(&mut self, name: &Name) -> Option<&mut Service> {
-        self.services.iter_mut().find(|service| service.name == *name)
+        self.services
+            .iter_mut()
+            .find(|service| service.name == *name)
     }
 
     /// The services as the administrator knows them. The first part of each stands for all.
     pub(crate) fn wholes(&self) -> impl Iterator<Item = &Service> {
-        self.services.iter().filter(|service| service.name.index() == 0)
+        self.services
+            .iter()
+            .filter(|service| service.name.index() == 0)
     }
 
     pub(crate) fn parts<'a>(&'a self, whole: &'a Name) -> impl Iterator<Item = &'a Service> {
@@ -116,37 +122,63 @@ impl Catalog {
     }
 
     pub(crate) fn groups(&self) -> impl Iterator<Item = &Name> {
-        self.services.iter().filter(|service| service.group == service.name).map(|service| &service.name)
+        self.services
+            .iter()
+            .filter(|service| service.group == service.name)
+            .map(|service| &service.name)
     }
 
     /// The services of a resource group in their order, without those that retire.
     pub(crate) fn services_in<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
         let stays = |name| !self.retiring.contains(name);
-        self.services.iter().filter(move |service| service.group == *group && stays(group) && stays(&service.name))
+        self.services
+            .iter()
+            .filter(move |service| service.group == *group && stays(group) && stays(&service.name))
     }
 
-    /// The services of a resource group that should run. A stopped one holds back those that follow it.
+    /// The services of a resource group that should run. A stopped one holds back those that follow
+    /// it.
     pub(crate) fn active<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Service> {
-        self.services_in(group).take_while(|service| !service.is_stopped)
+        self.services_in(group)
+            .take_while(|service| !service.is_stopped)
     }
 
-    /// The last change that has restarted anything in a resource group. Earlier failures do not count.
+    /// The last change that has restarted anything in a resource group. Earlier failures do not
+    /// count.
     pub(crate) fn basis(&self, group: &Name) -> Edition {
-        self.services_in(group).map(|service| service.edition).max().unwrap_or_default()
+        self.services_in(group)
+            .map(|service| service.edition)
+            .max()
+            .unwrap_or_default()
     }
 
     /// Sets a service's description. Call [`Catalog::arrange`] after the last one.
-    pub(crate) fn set(&mut self, name: &Name, spec: &Spec, home: Option<&Home>) -> Result<(), Mistake> {
+    pub(crate) fn set(
+        &mut self,
+        name: &Name,
+        spec: &Spec,
+        home: Option<&Home>,
+    ) -> Result<(), Mistake> {
         let mut spec = spec.clone();
         crate::troupes::spec::limit_log(self.get(name).map(|known| &known.spec), &mut spec);
         if let Some(known) = self.get(name).map(|known| &known.spec) {
             spec.keep_unknown(known);
             if known.kind() != spec.kind() {
-                return Err(Mistake::new("", format!("a {} has this name; remove that first", known.kind())));
+                return Err(Mistake::new(
+                    "",
+                    format!("a {} has this name; remove that first", known.kind()),
+                ));
             }
             if known.parts() != spec.parts() {
-                let key = if spec.store.is_some() { "partitions" } else { "replicas" };
-                return Err(Mistake::new(key, format!("the number of its {key} never changes")));
+                let key = if spec.store.is_some() {
+                    "partitions"
+                } else {
+                    "replicas"
+                };
+                return Err(Mistake::new(
+                    key,
+                    format!("the number of its {key} never changes"),
+                ));
             }
             crate::troupes::spec::check_change(known, &spec)?;
         }
@@ -172,12 +204,15 @@ impl Catalog {
                 continue;
             };
             // The leader gives the members a new command one by one.
-            let concerns =
-                |(key, restarts): &(&str, bool)| *restarts && !(*key == "command" && known.kind() == GroupKind::Member);
+            let concerns = |(key, restarts): &(&str, bool)| {
+                *restarts && !(*key == "command" && known.kind() == GroupKind::Member)
+            };
             if known.spec.differences(&spec).iter().any(concerns) || known.home != home {
                 known.edition = edition;
             }
-            if (known.spec.is_kept() || spec.is_kept()) && (!known.spec.has_same_run(&spec) || known.home != home) {
+            if (known.spec.is_kept() || spec.is_kept())
+                && (!known.spec.has_same_run(&spec) || known.home != home)
+            {
                 known.born = edition;
             }
             (known.spec, known.home) = (spec, home);
@@ -190,7 +225,13 @@ impl Catalog {
         if let Some(extra) = self.services.get(SERVICES_MAX) {
             return Err((
                 extra.name.whole(),
-                Mistake::new("", format!("a cluster can have at most {SERVICES_MAX} services, partitions and members")),
+                Mistake::new(
+                    "",
+                    format!(
+                        "a cluster can have at most {SERVICES_MAX} services, partitions and \
+                         members"
+                    ),
+                ),
             ));
         }
         self.check_sharing()?;
@@ -212,25 +253,52 @@ impl Catalog {
                 if let Some(other) = owners.insert(thing.clone(), service) {
                     return Err((
                         service.name.clone(),
-                        Mistake::new(key, format!("{thing} belongs to {} {} already", other.spec.kind(), other.name)),
+                        Mistake::new(
+                            key,
+                            format!(
+                                "{thing} belongs to {} {} already",
+                                other.spec.kind(),
+                                other.name
+                            ),
+                        ),
                     ));
                 }
             }
-            let Some((fs, own)) = service.places().next().filter(|_| service.spec.is_kept()) else { continue };
-            let is_inside = |other: &&Service| other.places().any(|(its, dir)| its == fs && dir.starts_with(own));
-            let why = match self.services.iter().filter(|other| other.name != service.name).find(is_inside) {
+            let Some((fs, own)) = service.places().next().filter(|_| service.spec.is_kept()) else {
+                continue;
+            };
+            let is_inside = |other: &&Service| {
+                other
+                    .places()
+                    .any(|(its, dir)| its == fs && dir.starts_with(own))
+            };
+            let why = match self
+                .services
+                .iter()
+                .filter(|other| other.name != service.name)
+                .find(is_inside)
+            {
                 _ if own.as_os_str().is_empty() => "that is a whole file system".into(),
                 Some(other) => format!("{} works in it too", other.title()),
                 None => continue,
             };
-            let text = format!("its directory returns to each checkpoint, but {why}; it needs a directory of its own");
+            let text = format!(
+                "its directory returns to each checkpoint, but {why}; it needs a directory of its \
+                 own"
+            );
             return Err((service.name.clone(), Mistake::new("dir", text)));
         }
         Ok(())
     }
 
-    /// Appends a service to `sorted`, after all that it needs. `path` holds the services that wait for this one.
-    fn visit(&self, service: &Service, path: &mut Vec<Name>, sorted: &mut Vec<Service>) -> Result<(), (Name, Mistake)> {
+    /// Appends a service to `sorted`, after all that it needs. `path` holds the services that wait
+    /// for this one.
+    fn visit(
+        &self,
+        service: &Service,
+        path: &mut Vec<Name>,
+        sorted: &mut Vec<Service>,
+    ) -> Result<(), (Name, Mistake)> {
         if sorted.iter().any(|done| done.name == service.name) {
             return Ok(());
         }
@@ -239,25 +307,46 @@ impl Catalog {
         for (key, name) in with.chain(service.spec.after.iter().map(|name| ("after", name))) {
             let mistake = |text| (service.name.clone(), Mistake::new(key, text));
             if let Some(first) = path.iter().position(|waiting| waiting == name) {
-                let cycle: Vec<&str> = path[first..].iter().chain([name]).map(Name::as_str).collect();
-                return Err(mistake(format!("the services would wait for each other: {}", cycle.join(" needs "))));
+                let cycle: Vec<&str> = path[first..]
+                    .iter()
+                    .chain([name])
+                    .map(Name::as_str)
+                    .collect();
+                return Err(mistake(format!(
+                    "the services would wait for each other: {}",
+                    cycle.join(" needs ")
+                )));
             }
-            let needed = self.get(name).ok_or_else(|| mistake(format!("it needs service {name}, which would not exist")))?;
+            let needed = self.get(name).ok_or_else(|| {
+                mistake(format!("it needs service {name}, which would not exist"))
+            })?;
             if key == "with" && needed.spec.kind() != Kind::Service {
-                return Err(mistake(format!("{} has no group, because every node serves it; use after", needed.title())));
+                return Err(mistake(format!(
+                    "{} has no group, because every node serves it; use after",
+                    needed.title()
+                )));
             }
             self.visit(needed, path, sorted)?;
         }
         path.pop();
-        let leader = sorted.iter().find(|done| Some(&done.name) == service.spec.with.as_ref());
+        let leader = sorted
+            .iter()
+            .find(|done| Some(&done.name) == service.spec.with.as_ref());
         let group = leader.map_or(&service.name, |leader| &leader.group).clone();
-        sorted.push(Service { group, ..service.clone() });
+        sorted.push(Service {
+            group,
+            ..service.clone()
+        });
         Ok(())
     }
 
-    /// The services that must end before `next` takes effect. Another resource group could otherwise start what they still have.
+    /// The services that must end before `next` takes effect. Another resource group could
+    /// otherwise start what they still have.
     pub(crate) fn must_retire_for(&self, next: &Catalog) -> BTreeSet<Name> {
-        let claims = next.services.iter().flat_map(|service| service.claims().map(|(_, thing)| (thing, &service.name)));
+        let claims = next
+            .services
+            .iter()
+            .flat_map(|service| service.claims().map(|(_, thing)| (thing, &service.name)));
         let owners: BTreeMap<String, &Name> = claims.collect();
         let must = |old: &&Service| {
             next.get(&old.name).is_none_or(|new| new.group != old.group)
@@ -266,39 +355,69 @@ impl Catalog {
                     .filter(|(key, _)| *key != "listen")
                     .any(|(_, thing)| owners.get(&thing).is_some_and(|owner| **owner != old.name))
         };
-        self.services.iter().filter(must).map(|service| service.name.clone()).collect()
+        self.services
+            .iter()
+            .filter(must)
+            .map(|service| service.name.clone())
+            .collect()
     }
 
-    /// Describes the way to `next`, in one line for each service that changes. `side_effect` says why one would not keep running.
-    pub(super) fn plan_for(&self, next: &Catalog, side_effect: impl Fn(&Service) -> Option<&'static str>) -> Vec<String> {
+    /// Describes the way to `next`, in one line for each service that changes. `side_effect` says
+    /// why one would not keep running.
+    pub(super) fn plan_for(
+        &self,
+        next: &Catalog,
+        side_effect: impl Fn(&Service) -> Option<&'static str>,
+    ) -> Vec<String> {
         let line = |new: &Service| {
-            let Some(old) = self.get(&new.name) else { return Some(format!("add {}", new.name)) };
-            let mut keys: Vec<&str> = old.spec.differences(&new.spec).into_iter().map(|(key, _)| key).collect();
+            let Some(old) = self.get(&new.name) else {
+                return Some(format!("add {}", new.name));
+            };
+            let mut keys: Vec<&str> = old
+                .spec
+                .differences(&new.spec)
+                .into_iter()
+                .map(|(key, _)| key)
+                .collect();
             keys.extend((keys.is_empty() && old.group != new.group).then_some("group"));
-            let restarts = (old.edition != new.edition || old.group != new.group) && !new.is_stopped;
+            let restarts =
+                (old.edition != new.edition || old.group != new.group) && !new.is_stopped;
             let effect = match restarts {
-                _ if old.born != new.born && old.spec.is_kept() => "and start it from its beginning, without its checkpoint",
+                _ if old.born != new.born && old.spec.is_kept() => {
+                    "and start it from its beginning, without its checkpoint"
+                }
                 true if new.kind() == GroupKind::Leader => "and replay its log on the new program",
                 true => "and restart it",
                 false => side_effect(old).unwrap_or("without a restart"),
             };
-            (!keys.is_empty()).then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
+            (!keys.is_empty())
+                .then(|| format!("change {} ({}), {effect}", new.name, keys.join(", ")))
         };
         let gone = self.wholes().filter(|old| next.get(&old.name).is_none());
         let remove = |old: &Service| match old.kind() {
-            GroupKind::Partition | GroupKind::Leader => format!("remove {}, and delete its data", old.name),
+            GroupKind::Partition | GroupKind::Leader => {
+                format!("remove {}, and delete its data", old.name)
+            }
             GroupKind::Kept => format!("remove {}, and delete its checkpoint", old.name),
             GroupKind::Program | GroupKind::Member => format!("remove {}", old.name),
         };
-        gone.map(remove).chain(next.wholes().filter_map(line)).collect()
+        gone.map(remove)
+            .chain(next.wholes().filter_map(line))
+            .collect()
     }
 }
 
 impl Service {
     /// The file system of each of its directories, and the path in that.
     pub(crate) fn places(&self) -> impl Iterator<Item = (FsId, &Path)> {
-        let homes = self.home.iter().chain(&self.more_homes).zip(self.spec.dirs());
-        homes.filter_map(|(home, dir)| Some((home.fs, Path::new(dir).strip_prefix(&home.mount).ok()?)))
+        let homes = self
+            .home
+            .iter()
+            .chain(&self.more_homes)
+            .zip(self.spec.dirs());
+        homes.filter_map(|(home, dir)| {
+            Some((home.fs, Path::new(dir).strip_prefix(&home.mount).ok()?))
+        })
     }
 
     /// The name of those files. No later service of its name has the same one.
@@ -307,14 +426,36 @@ impl Service {
     }
 
     pub(crate) fn birth_in(data_key: &str) -> Option<Edition> {
-        data_key.strip_prefix("data.")?.split_once('.')?.0.parse().ok().map(Edition)
+        data_key
+            .strip_prefix("data.")?
+            .split_once('.')?
+            .0
+            .parse()
+            .ok()
+            .map(Edition)
     }
 
     /// The things that only one service can have, each with its key.
     fn claims(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let addresses = self.spec.ip.iter().map(|address| ("ip", format!("the address {}", address.ip)));
-        let port = self.listen_address().map(|listen_address| ("listen", format!("the port {}", listen_address.address.port())));
-        addresses.chain(self.spec.unit.iter().map(|unit| ("unit", format!("the unit {unit}")))).chain(port)
+        let addresses = self
+            .spec
+            .ip
+            .iter()
+            .map(|address| ("ip", format!("the address {}", address.ip)));
+        let port = self.listen_address().map(|listen_address| {
+            (
+                "listen",
+                format!("the port {}", listen_address.address.port()),
+            )
+        });
+        addresses
+            .chain(
+                self.spec
+                    .unit
+                    .iter()
+                    .map(|unit| ("unit", format!("the unit {unit}"))),
+            )
+            .chain(port)
     }
 }
 
@@ -324,12 +465,21 @@ pub(crate) mod tests {
 
     /// Reads sections such as `a.with = 'b'`. Each service gets a command.
     pub(crate) fn catalog(lines: &str) -> Result<Catalog, (Name, Mistake)> {
-        let mut names: Vec<&str> = lines.lines().filter_map(|line| line.split(['.', ' ']).next()).collect();
+        let mut names: Vec<&str> = lines
+            .lines()
+            .filter_map(|line| line.split(['.', ' ']).next())
+            .collect();
         names.dedup();
-        let commands: String = names.iter().map(|name| format!("{name}.command = ['true']\n")).collect();
+        let commands: String = names
+            .iter()
+            .map(|name| format!("{name}.command = ['true']\n"))
+            .collect();
         let keys: Vec<&str> = lines.lines().filter(|line| line.contains('=')).collect();
         let mut catalog = Catalog::default();
-        for entry in crate::language::read(format!("[service]\n{commands}{}", keys.join("\n")).as_bytes()).unwrap() {
+        for entry in
+            crate::language::read(format!("[service]\n{commands}{}", keys.join("\n")).as_bytes())
+                .unwrap()
+        {
             catalog.set(&entry.name, &entry.spec, None).unwrap();
         }
         catalog.arrange().map(|()| catalog)
@@ -337,8 +487,13 @@ pub(crate) mod tests {
 
     #[test]
     fn services_follow_what_they_need() {
-        let catalog = catalog("a.with = 'g'\na.after = 'x'\nx.after = 'b'\nb.with = 'g'\ng").unwrap();
-        let order: Vec<_> = catalog.services.iter().map(|service| format!("{}:{}", service.group, service.name)).collect();
+        let catalog =
+            catalog("a.with = 'g'\na.after = 'x'\nx.after = 'b'\nb.with = 'g'\ng").unwrap();
+        let order: Vec<_> = catalog
+            .services
+            .iter()
+            .map(|service| format!("{}:{}", service.group, service.name))
+            .collect();
         assert_eq!(order, ["g:g", "g:b", "x:x", "g:a"]);
     }
 
@@ -355,11 +510,24 @@ pub(crate) mod tests {
     fn checkpoints_need_a_directory_of_their_own() {
         let refusal = |lines| {
             let mut catalog = catalog(lines).unwrap();
-            catalog.services.iter_mut().for_each(|service| service.home = Some(Home { fs: FsId(1), mount: "/m".into() }));
+            catalog.services.iter_mut().for_each(|service| {
+                service.home = Some(Home {
+                    fs: FsId(1),
+                    mount: "/m".into(),
+                })
+            });
             catalog.arrange().err().map(|(_, mistake)| mistake.text)
         };
-        assert!(refusal("a.keep = 1\na.dir = '/m'").unwrap().contains("whole file system"));
-        assert!(refusal("a.keep = 1\na.dir = '/m/a'\nb.dir = '/m/a/b'").unwrap().contains("service b works"));
+        assert!(
+            refusal("a.keep = 1\na.dir = '/m'")
+                .unwrap()
+                .contains("whole file system")
+        );
+        assert!(
+            refusal("a.keep = 1\na.dir = '/m/a'\nb.dir = '/m/a/b'")
+                .unwrap()
+                .contains("service b works")
+        );
         assert_eq!(refusal("a.keep = 1\na.dir = '/m/a'\nb.dir = '/m/ab'"), None);
     }
 
@@ -367,7 +535,10 @@ pub(crate) mod tests {
     fn services_retire_before_others_take_their_place() {
         let before = catalog("a.ip = '::2'\nb\nc.with = 'b'\nd\ne").unwrap();
         let after = catalog("a\nb.ip = '::2'\nc\ne.check = 'true'").unwrap();
-        assert_eq!(Vec::from_iter(before.must_retire_for(&after).iter().map(Name::as_str)), ["a", "c", "d"]);
+        assert_eq!(
+            Vec::from_iter(before.must_retire_for(&after).iter().map(Name::as_str)),
+            ["a", "c", "d"]
+        );
     }
 
     #[test]
@@ -378,14 +549,30 @@ pub(crate) mod tests {
             service("a", serde_json::json!({ "store": store, "later": 3 })),
             service("b", serde_json::json!({ "queue": { "later": 4 } })),
         ];
-        let mut catalog: Catalog = serde_json::from_value(serde_json::json!({ "services": services, "later": 5 })).unwrap();
-        let entry = crate::language::read(b"[kv.a]\nlisten = 1").unwrap().remove(0);
+        let mut catalog: Catalog =
+            serde_json::from_value(serde_json::json!({ "services": services, "later": 5 }))
+                .unwrap();
+        let entry = crate::language::read(b"[kv.a]\nlisten = 1")
+            .unwrap()
+            .remove(0);
         catalog.set(&entry.name, &entry.spec, None).unwrap();
         catalog.arrange().unwrap();
         let text = serde_json::to_string(&catalog).unwrap();
-        assert!((1..=5).all(|number| text.contains(&format!(r#""later":{number}"#))), "{text}");
-        let world = crate::groups::world::World { catalog, ..crate::groups::place::tests::world("a") };
+        assert!(
+            (1..=5).all(|number| text.contains(&format!(r#""later":{number}"#))),
+            "{text}"
+        );
+        let world = crate::groups::world::World {
+            catalog,
+            ..crate::groups::place::tests::world("a")
+        };
         assert!(world.place(NodeId(1)).is_empty());
-        assert!(world.why_not(NodeId(1), &world.catalog.services[1]).unwrap().to_string().contains("queue"));
+        assert!(
+            world
+                .why_not(NodeId(1), &world.catalog.services[1])
+                .unwrap()
+                .to_string()
+                .contains("queue")
+        );
     }
 }

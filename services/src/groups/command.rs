@@ -1,4 +1,5 @@
-//! The commands that all products have: `add`, `set`, `remove`, `pulsar apply` and `pulsar node standby`.
+//! The commands that all products have: `add`, `set`, `remove`, `pulsar apply` and
+//! `pulsar node standby`.
 
 use super::catalog::{Move, Service};
 use super::edit::{self, Change};
@@ -15,8 +16,17 @@ use node::report::status::node_name;
 use std::sync::Arc;
 
 impl Services {
-    pub(crate) async fn add(self: &Arc<Self>, name: Name, spec: Spec, answers: &Answers) -> Outcome<String> {
-        let entry = Entry { name: name.clone(), spec, lines: Default::default() };
+    pub(crate) async fn add(
+        self: &Arc<Self>,
+        name: Name,
+        spec: Spec,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let entry = Entry {
+            name: name.clone(),
+            spec,
+            lines: Default::default(),
+        };
         let entries = self.locate(None, vec![entry]).await?;
         let change: Change = Box::new(move |_, catalog| {
             if let Some(Service { name, spec, .. }) = catalog.get(&entries.entries[0].0.name) {
@@ -36,8 +46,9 @@ impl Services {
     /// Waits until all parts of these services are ready, and the nodes listen for their clients.
     async fn until_serving(&self, names: &[Name], answers: &Answers) -> Outcome<String> {
         let world = self.look().await?;
-        let parts =
-            names.iter().flat_map(|name| (0..world.catalog.get(name).map_or(1, |own| own.spec.parts())).map(|at| name.part(at)));
+        let parts = names.iter().flat_map(|name| {
+            (0..world.catalog.get(name).map_or(1, |own| own.spec.parts())).map(|at| name.part(at))
+        });
         let ready = self.until_ready(&Vec::from_iter(parts), answers).await?;
         for name in names {
             if let Some(refusal) = self.until_renewed(name, answers).await? {
@@ -46,9 +57,17 @@ impl Services {
         }
         self.until_listening(names, answers).await?;
         let services = || names.iter().filter_map(|name| world.catalog.get(name));
-        self.rehearse_everywhere(&world, |group| services().any(|service| service.group == *group)).await;
+        self.rehearse_everywhere(&world, |group| {
+            services().any(|service| service.group == *group)
+        })
+        .await;
         let now = self.look().await?;
-        Ok(Vec::from_iter([ready].into_iter().chain(services().flat_map(|service| now.doubts(service)))).join("\n"))
+        Ok(Vec::from_iter(
+            [ready]
+                .into_iter()
+                .chain(services().flat_map(|service| now.doubts(service))),
+        )
+        .join("\n"))
     }
 
     /// `prune`: the services whose data may be deleted, unless nothing is to be removed.
@@ -64,19 +83,26 @@ impl Services {
         let (entries, kept) = (self.locate(Some(file), entries).await?, names.clone());
         let change: Change = Box::new(move |_, catalog| {
             if let Some(deletes) = &prune {
-                let goes = |service: &&Service| service.is_builtin() && !kept.contains(&service.name);
-                if let Some(Service { name, .. }) =
-                    catalog.wholes().filter(goes).find(|own| !dry_run && !deletes.contains(&own.name))
+                let goes =
+                    |service: &&Service| service.is_builtin() && !kept.contains(&service.name);
+                if let Some(Service { name, .. }) = catalog
+                    .wholes()
+                    .filter(goes)
+                    .find(|own| !dry_run && !deletes.contains(&own.name))
                 {
                     return Err(Failure::new(format!(
-                        "--prune would delete the data of {name}, so it needs --yes; nothing was changed"
+                        "--prune would delete the data of {name}, so it needs --yes; nothing was \
+                         changed"
                     )));
                 }
-                catalog.services.retain(|service| kept.contains(&service.name.whole()));
+                catalog
+                    .services
+                    .retain(|service| kept.contains(&service.name.whole()));
             }
             entries.put_into(catalog)
         });
-        self.carry_through(change, names, dry_run, true, answers).await
+        self.carry_through(change, names, dry_run, true, answers)
+            .await
     }
 
     /// Changes some keys of a description.
@@ -87,20 +113,26 @@ impl Services {
         dry_run: bool,
         answers: &Answers,
     ) -> Outcome<String> {
-        let old = find_as(&self.look().await?.catalog, &name, Kind::Service)?.spec.clone();
+        let old = find_as(&self.look().await?.catalog, &name, Kind::Service)?
+            .spec
+            .clone();
         let entry = language::amend(&name, &old, pairs)
             .map_err(|why| Failure::new(format!("service {name}: {why}; nothing was changed")))?;
         let (entries, own) = (self.locate(None, vec![entry]).await?, name.clone());
         let change: Change = Box::new(move |_, catalog| {
             if find_as(catalog, &own, Kind::Service)?.spec != old {
-                return Err(Failure::new(format!("another command has changed service {own} meanwhile; try again")));
+                return Err(Failure::new(format!(
+                    "another command has changed service {own} meanwhile; try again"
+                )));
             }
             entries.put_into(catalog)
         });
-        self.carry_through(change, vec![name], dry_run, false, answers).await
+        self.carry_through(change, vec![name], dry_run, false, answers)
+            .await
     }
 
-    /// Prints the plan of a change to these services, makes the change, and waits for them. A file should name all services.
+    /// Prints the plan of a change to these services, makes the change, and waits for them. A file
+    /// should name all services.
     async fn carry_through(
         self: &Arc<Self>,
         change: Change,
@@ -116,25 +148,58 @@ impl Services {
         for line in &plan {
             note(answers, line).await;
         }
-        for service in next.wholes().filter(|service| is_file && !names.contains(&service.name)) {
-            note(answers, format!("keep {}, which the file omits; --prune removes it", service.name)).await;
+        for service in next
+            .wholes()
+            .filter(|service| is_file && !names.contains(&service.name))
+        {
+            note(
+                answers,
+                format!(
+                    "keep {}, which the file omits; --prune removes it",
+                    service.name
+                ),
+            )
+            .await;
         }
         if plan.is_empty() && world.catalog.retiring.is_empty() {
             // An earlier command may have ended before its troupe has refused the program.
-            let refusal = names.iter().find_map(|name| world.refusal(world.catalog.get(name)?));
-            return refusal.map_or(Ok("nothing to change".into()), |refusal| Err(Failure::new(refusal)));
+            let refusal = names
+                .iter()
+                .find_map(|name| world.refusal(world.catalog.get(name)?));
+            return refusal.map_or(Ok("nothing to change".into()), |refusal| {
+                Err(Failure::new(refusal))
+            });
         }
         if dry_run {
             return Ok("nothing was changed".into());
         }
         let (before, world) = (world, self.edit(change, answers).await?);
         Box::pin(self.renew_troupes(&before, &world.catalog, answers)).await?;
-        let should_run = |name: &Name| world.catalog.get(name).is_some_and(|service| world.stopped_before(service).is_none());
-        let ready = self.until_serving(&Vec::from_iter(names.into_iter().filter(should_run)), answers).await?;
-        Ok(if ready.is_empty() { "done".into() } else { ready })
+        let should_run = |name: &Name| {
+            world
+                .catalog
+                .get(name)
+                .is_some_and(|service| world.stopped_before(service).is_none())
+        };
+        let ready = self
+            .until_serving(
+                &Vec::from_iter(names.into_iter().filter(should_run)),
+                answers,
+            )
+            .await?;
+        Ok(if ready.is_empty() {
+            "done".into()
+        } else {
+            ready
+        })
     }
 
-    pub(crate) async fn remove(self: &Arc<Self>, kind: Kind, name: Name, answers: &Answers) -> Outcome<String> {
+    pub(crate) async fn remove(
+        self: &Arc<Self>,
+        kind: Kind,
+        name: Name,
+        answers: &Answers,
+    ) -> Outcome<String> {
         let rest = match find_as(&self.look().await?.catalog, &name, kind)? {
             service if service.is_builtin() => ", with its data",
             service if service.spec.is_kept() => ", with its checkpoint; its files stay",
@@ -143,24 +208,37 @@ impl Services {
         let done = format!("{kind} {name} is removed{rest}");
         let change: Change = Box::new(move |_, catalog| {
             find_as(catalog, &name, kind)?;
-            catalog.services.retain(|service| service.name.whole() != name);
             catalog
-                .arrange()
-                .map_err(|(other, _)| Failure::new(format!("service {other} needs {name}; remove or change {other} first")))
+                .services
+                .retain(|service| service.name.whole() != name);
+            catalog.arrange().map_err(|(other, _)| {
+                Failure::new(format!(
+                    "service {other} needs {name}; remove or change {other} first"
+                ))
+            })
         });
         self.edit(change, answers).await.map(|_| done)
     }
 
-    pub(crate) async fn standby(self: &Arc<Self>, name: &str, cancel: bool, answers: &Answers) -> Outcome<String> {
-        let (node, name) = find_node(&self.node.config(), name).map(|(id, node)| (id, node.name.clone()))?;
+    pub(crate) async fn standby(
+        self: &Arc<Self>,
+        name: &str,
+        cancel: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let (node, name) =
+            find_node(&self.node.config(), name).map(|(id, node)| (id, node.name.clone()))?;
         let before = self.look().await?;
         if !cancel {
             self.until_tried(answers).await?;
-            self.rehearse_everywhere(&before, |group| before.holder(group) == Some(node)).await;
+            self.rehearse_everywhere(&before, |group| before.holder(group) == Some(node))
+                .await;
         }
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
-            catalog.standby.retain(|other| *other != node && world.config.nodes.contains_key(other));
+            catalog
+                .standby
+                .retain(|other| *other != node && world.config.nodes.contains_key(other));
             if cancel {
                 return Ok(());
             }
@@ -168,24 +246,35 @@ impl Services {
                 .groups_of(node)
                 .filter_map(|group| world.catalog.get(group))
                 .try_for_each(|own| world.require_no_maintenance(own))?;
-            if let Some(group) = world
-                .groups_of(node)
-                .find(|group| !world.catalog.is_member(group) && world.others_for(group, node).next().is_none())
-            {
+            if let Some(group) = world.groups_of(node).find(|group| {
+                !world.catalog.is_member(group) && world.others_for(group, node).next().is_none()
+            }) {
                 let reasons = world.refusals_of(group, |other| other != node);
-                return Err(Failure::new(match world.catalog.get(group).filter(|part| part.is_builtin()) {
-                    Some(part) => format!("{own} must keep {} until 'pulsar apply' widens its 'on': {reasons}", part.title()),
-                    None => format!("{own} must keep service {group} until you stop it: {reasons}"),
-                }));
+                return Err(Failure::new(
+                    match world.catalog.get(group).filter(|part| part.is_builtin()) {
+                        Some(part) => format!(
+                            "{own} must keep {} until 'pulsar apply' widens its 'on': {reasons}",
+                            part.title()
+                        ),
+                        None => {
+                            format!("{own} must keep service {group} until you stop it: {reasons}")
+                        }
+                    },
+                ));
             }
             catalog.standby.push(node);
             Ok(())
         });
         let world = self.edit(change, answers).await?;
         if cancel {
-            return Ok(format!("{name} takes services again; 'pulsar ha move' brings some back"));
+            return Ok(format!(
+                "{name} takes services again; 'pulsar ha move' brings some back"
+            ));
         }
-        let moving = world.groups_of(node).filter(|group| !world.catalog.is_member(group)).flat_map(|group| world.needed(group));
+        let moving = world
+            .groups_of(node)
+            .filter(|group| !world.catalog.is_member(group))
+            .flat_map(|group| world.needed(group));
         let moving = Vec::from_iter(moving.map(|service| service.name.clone()));
         let ready = match self.until_ready(&moving, answers).await {
             Err(failure) if !before.catalog.standby.contains(&node) => {
@@ -193,10 +282,15 @@ impl Services {
             }
             ready => ready?,
         };
-        Ok(format!("{ready}\n{name} is on standby; 'pulsar node standby {name} --cancel' ends that").trim_start().into())
+        Ok(format!(
+            "{ready}\n{name} is on standby; 'pulsar node standby {name} --cancel' ends that"
+        )
+        .trim_start()
+        .into())
     }
 
-    /// Undoes a move or a standby that has failed: the services that have not arrived return to their old node.
+    /// Undoes a move or a standby that has failed: the services that have not arrived return to
+    /// their old node.
     pub(crate) async fn take_back(
         self: &Arc<Self>,
         node: NodeId,
@@ -210,12 +304,30 @@ impl Services {
             let after = world.with(catalog);
             // A start that is still under way may be a long recovery.
             let has_failed = |service: &&Service| {
-                !matches!(world.state_of(service).0, ServiceState::Running | ServiceState::Done) && !world.is_starting(service)
+                !matches!(
+                    world.state_of(service).0,
+                    ServiceState::Running | ServiceState::Done
+                ) && !world.is_starting(service)
             };
-            for Service { group, .. } in own.iter().filter_map(|name| world.catalog.get(name)).filter(has_failed) {
-                let term = world.records.get(group).map(|record| record.term).unwrap_or_default();
+            for Service { group, .. } in own
+                .iter()
+                .filter_map(|name| world.catalog.get(name))
+                .filter(has_failed)
+            {
+                let term = world
+                    .records
+                    .get(group)
+                    .map(|record| record.term)
+                    .unwrap_or_default();
                 if world.holder(group) != Some(node) && after.fit(node, group) > 0 {
-                    catalog.moves.insert(group.clone(), Move { term, to: Some(node), from: None });
+                    catalog.moves.insert(
+                        group.clone(),
+                        Move {
+                            term,
+                            to: Some(node),
+                            from: None,
+                        },
+                    );
                 }
             }
             Ok(())
@@ -223,16 +335,30 @@ impl Services {
         let back = async {
             let was_on_standby = self.look().await?.catalog.standby.contains(&node);
             self.edit(change, answers).await?;
-            self.until_ready(names, answers).await.map(|ready| (was_on_standby, ready))
+            self.until_ready(names, answers)
+                .await
+                .map(|ready| (was_on_standby, ready))
         };
         let name = node_name(&self.node.config(), node);
         match back.await {
             Ok((was_on_standby, ready)) => {
-                let cause = Vec::from_iter(failure.message.lines().filter(|line| !line.starts_with(KEEPS_TRYING))).join("\n");
-                let undone = if was_on_standby { format!("{name} takes services again, and ") } else { String::new() };
+                let cause = Vec::from_iter(
+                    failure
+                        .message
+                        .lines()
+                        .filter(|line| !line.starts_with(KEEPS_TRYING)),
+                )
+                .join("\n");
+                let undone = if was_on_standby {
+                    format!("{name} takes services again, and ")
+                } else {
+                    String::new()
+                };
                 Failure::new(format!("{cause}\nso {undone}{ready}"))
             }
-            Err(second) => Failure::new(format!("{failure}\nthe return to {name} has failed too: {second}")),
+            Err(second) => Failure::new(format!(
+                "{failure}\nthe return to {name} has failed too: {second}"
+            )),
         }
     }
 }

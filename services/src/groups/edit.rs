@@ -46,30 +46,62 @@ pub(super) fn preview(world: &World, change: &Change) -> Outcome<Catalog> {
     Ok(next)
 }
 
-/// Restarts each service with other addresses, unless it runs well under a supervisor that can change them. Older supervisors
-/// cannot.
+/// Restarts each service with other addresses, unless it runs well under a supervisor that can
+/// change them. Older supervisors cannot.
 fn restart_for_addresses(world: &World, next: &mut Catalog) {
     for new in &mut next.services {
         let can_change = world.is_ready(&new.name)
             && world.config.level >= Level::HOLDS
-            && world.live(&new.group).is_some_and(|record| record.progress.takes_care)
+            && world
+                .live(&new.group)
+                .is_some_and(|record| record.progress.takes_care)
             && !world.catalog.maintained.contains(&new.group);
-        if !can_change && world.catalog.get(&new.name).is_some_and(|old| old.spec.ip != new.spec.ip) {
+        if !can_change
+            && world
+                .catalog
+                .get(&new.name)
+                .is_some_and(|old| old.spec.ip != new.spec.ip)
+        {
             new.edition = next.edition;
         }
     }
 }
 
-/// Moves each group whose owner cannot run a follower that the administrator has just asked for. No owner does that by itself.
+/// Moves each group whose owner cannot run a follower that the administrator has just asked for. No
+/// owner does that by itself.
 fn bring_followers(world: &World, next: &mut Catalog) {
     let after = world.with(next);
-    for (group, &(owner, term)) in world.holders.iter().filter(|(group, _)| !after.catalog.maintained.contains(*group)) {
+    for (group, &(owner, term)) in world
+        .holders
+        .iter()
+        .filter(|(group, _)| !after.catalog.maintained.contains(*group))
+    {
         let kept = after.reach(owner, group, |effect| effect <= Effect::NoGroup);
-        let is_new = |new: &Service| !world.catalog.active(group).any(|old| old.name == new.name && old.spec == new.spec);
-        let is_lacking =
-            after.catalog.active(group).nth(kept).is_some_and(|new| kept > 0 && is_new(new) && !world.is_ready(&new.name));
-        if is_lacking && after.offers.keys().any(|other| after.fit(*other, group) > kept) {
-            next.moves.insert(group.clone(), Move { term, to: None, from: Some(owner) });
+        let is_new = |new: &Service| {
+            !world
+                .catalog
+                .active(group)
+                .any(|old| old.name == new.name && old.spec == new.spec)
+        };
+        let is_lacking = after
+            .catalog
+            .active(group)
+            .nth(kept)
+            .is_some_and(|new| kept > 0 && is_new(new) && !world.is_ready(&new.name));
+        if is_lacking
+            && after
+                .offers
+                .keys()
+                .any(|other| after.fit(*other, group) > kept)
+        {
+            next.moves.insert(
+                group.clone(),
+                Move {
+                    term,
+                    to: None,
+                    from: Some(owner),
+                },
+            );
         }
     }
 }
@@ -83,30 +115,61 @@ pub(super) struct Located {
 }
 
 fn refuse(file: Option<&str>, name: &Name, entry: Option<&Entry>, mistake: &Mistake) -> Failure {
-    let place = file.zip(entry.and_then(|entry| entry.line(mistake.key))).map(|(file, line)| format!("{file}, line {line}: "));
+    let place = file
+        .zip(entry.and_then(|entry| entry.line(mistake.key)))
+        .map(|(file, line)| format!("{file}, line {line}: "));
     let kind = entry.map(|entry| entry.spec.kind()).unwrap_or_default();
-    Failure::new(format!("{}{kind} {name}: {}; nothing was changed", place.unwrap_or_default(), mistake.text))
+    Failure::new(format!(
+        "{}{kind} {name}: {}; nothing was changed",
+        place.unwrap_or_default(),
+        mistake.text
+    ))
 }
 
 impl Located {
     pub(super) fn put_into(&self, catalog: &mut Catalog) -> Outcome<()> {
         let set = |(entry, home): &(Entry, Option<Home>)| {
-            catalog.set(&entry.name, &entry.spec, home.as_ref()).map_err(|mistake| (entry.name.clone(), mistake))?;
-            let more = self.more_homes.get(&entry.name).cloned().unwrap_or_default();
-            catalog.get_mut(&entry.name).into_iter().for_each(|service| service.more_homes.clone_from(&more));
+            catalog
+                .set(&entry.name, &entry.spec, home.as_ref())
+                .map_err(|mistake| (entry.name.clone(), mistake))?;
+            let more = self
+                .more_homes
+                .get(&entry.name)
+                .cloned()
+                .unwrap_or_default();
+            catalog
+                .get_mut(&entry.name)
+                .into_iter()
+                .for_each(|service| service.more_homes.clone_from(&more));
             Ok(())
         };
-        self.entries.iter().try_for_each(set).and_then(|()| catalog.arrange()).map_err(|(name, mistake)| {
-            let entry = self.entries.iter().map(|(entry, _)| entry).find(|entry| entry.name == name);
-            refuse(self.file.as_deref(), &name, entry, &mistake)
-        })
+        self.entries
+            .iter()
+            .try_for_each(set)
+            .and_then(|()| catalog.arrange())
+            .map_err(|(name, mistake)| {
+                let entry = self
+                    .entries
+                    .iter()
+                    .map(|(entry, _)| entry)
+                    .find(|entry| entry.name == name);
+                refuse(self.file.as_deref(), &name, entry, &mistake)
+            })
     }
 }
 
 impl Services {
     /// Checks descriptions against the cluster.
-    pub(super) async fn locate(&self, file: Option<String>, entries: Vec<Entry>) -> Outcome<Located> {
-        let (world, mounts, mut located) = (self.look().await?, self.node.mounts_everywhere().await, Vec::new());
+    pub(super) async fn locate(
+        &self,
+        file: Option<String>,
+        entries: Vec<Entry>,
+    ) -> Outcome<Located> {
+        let (world, mounts, mut located) = (
+            self.look().await?,
+            self.node.mounts_everywhere().await,
+            Vec::new(),
+        );
         let mut more_homes = BTreeMap::new();
         for mut entry in entries {
             match self.locate_one(&world, &mounts, &mut entry).await {
@@ -114,35 +177,76 @@ impl Services {
                     more_homes.insert(entry.name.clone(), homes.split_off(homes.len().min(1)));
                     located.push((entry, homes.pop()));
                 }
-                Err(mistake) => return Err(refuse(file.as_deref(), &entry.name, Some(&entry), &mistake)),
+                Err(mistake) => {
+                    return Err(refuse(file.as_deref(), &entry.name, Some(&entry), &mistake));
+                }
             }
         }
         if let Err((at, mistake)) = self.check_fences(&world, &mut located).await {
-            return Err(refuse(file.as_deref(), &located[at].0.name, Some(&located[at].0), &mistake));
+            return Err(refuse(
+                file.as_deref(),
+                &located[at].0.name,
+                Some(&located[at].0),
+                &mistake,
+            ));
         }
         if let Some((entry, mistake)) = self.find_stray_unit(&world, &located).await {
             return Err(refuse(file.as_deref(), &entry.name, Some(entry), &mistake));
         }
-        Ok(Located { file, entries: located, more_homes })
+        Ok(Located {
+            file,
+            entries: located,
+            more_homes,
+        })
     }
 
     /// Finds a unit that a newly eligible node runs by itself, or would run after a boot.
-    async fn find_stray_unit<'a>(&self, world: &World, entries: &'a [(Entry, Option<Home>)]) -> Option<(&'a Entry, Mistake)> {
-        let known =
-            |entry: &Entry| world.catalog.services.iter().map(|known| &known.spec).find(|known| known.unit == entry.spec.unit);
+    async fn find_stray_unit<'a>(
+        &self,
+        world: &World,
+        entries: &'a [(Entry, Option<Home>)],
+    ) -> Option<(&'a Entry, Mistake)> {
+        let known = |entry: &Entry| {
+            world
+                .catalog
+                .services
+                .iter()
+                .map(|known| &known.spec)
+                .find(|known| known.unit == entry.spec.unit)
+        };
         let is_new = |entry: &&Entry| known(entry).is_none_or(|known| known.on != entry.spec.on);
-        let new: Vec<&Entry> =
-            entries.iter().map(|(entry, _)| entry).filter(|entry| entry.spec.unit.is_some()).filter(is_new).collect();
-        let question =
-            Question::Survey(new.iter().map(|entry| Spec { unit: entry.spec.unit.clone(), ..Spec::default() }).collect());
+        let new: Vec<&Entry> = entries
+            .iter()
+            .map(|(entry, _)| entry)
+            .filter(|entry| entry.spec.unit.is_some())
+            .filter(is_new)
+            .collect();
+        let question = Question::Survey(
+            new.iter()
+                .map(|entry| Spec {
+                    unit: entry.spec.unit.clone(),
+                    ..Spec::default()
+                })
+                .collect(),
+        );
         for node in world.config.up().into_iter().filter(|_| !new.is_empty()) {
             let survey: Survey = self.ask(node, &question).await.unwrap_or_default();
             let is_eligible = |spec: &Spec| world.preference(node, spec).is_some();
-            for entry in new.iter().filter(|entry| is_eligible(&entry.spec) && !known(entry).is_some_and(is_eligible)) {
-                let found = entry.spec.unit.as_ref().and_then(|unit| survey.units.get_key_value(unit));
-                if let Some((unit, fault)) = found.filter(|(_, fault)| **fault != UnitFault::Missing) {
+            for entry in new
+                .iter()
+                .filter(|entry| is_eligible(&entry.spec) && !known(entry).is_some_and(is_eligible))
+            {
+                let found = entry
+                    .spec
+                    .unit
+                    .as_ref()
+                    .and_then(|unit| survey.units.get_key_value(unit));
+                if let Some((unit, fault)) =
+                    found.filter(|(_, fault)| **fault != UnitFault::Missing)
+                {
                     let (node, fault) = (node_name(&world.config, node), fault.describe(unit));
-                    let text = format!("{node} {fault} (run 'systemctl disable --now {unit}' there)");
+                    let text =
+                        format!("{node} {fault} (run 'systemctl disable --now {unit}' there)");
                     return Some((entry, Mistake::new("unit", text)));
                 }
             }
@@ -150,65 +254,124 @@ impl Services {
         None
     }
 
-    async fn locate_one(&self, world: &World, mounts: &[MountInfo], entry: &mut Entry) -> Result<Vec<Home>, Mistake> {
+    async fn locate_one(
+        &self,
+        world: &World,
+        mounts: &[MountInfo],
+        entry: &mut Entry,
+    ) -> Result<Vec<Home>, Mistake> {
         entry.spec = entry.spec.clone().complete()?;
         let known = world.catalog.get(&entry.name);
-        for selector in entry.spec.on.iter_mut().filter(|selector| !selector.contains('=')) {
+        for selector in entry
+            .spec
+            .on
+            .iter_mut()
+            .filter(|selector| !selector.contains('='))
+        {
             // A node that has left must not keep its file from being applied again.
             if known.is_none_or(|known| !known.spec.on.contains(selector)) {
-                *selector = find_node(&world.config, selector).map_err(|error| Mistake::new("on", error.message))?.1.name.clone();
+                *selector = find_node(&world.config, selector)
+                    .map_err(|error| Mistake::new("on", error.message))?
+                    .1
+                    .name
+                    .clone();
             }
         }
         crate::checkpoints::command::check_user(&entry.spec, known.map(|known| &known.spec))?;
         // A new service may wait for its labels. One that runs would stop.
         if known.is_some_and(|known| known.spec.on != entry.spec.on)
-            && world.config.nodes.keys().all(|node| world.preference(*node, &entry.spec).is_none())
+            && world
+                .config
+                .nodes
+                .keys()
+                .all(|node| world.preference(*node, &entry.spec).is_none())
         {
             return Err(Mistake::new(
                 "on",
-                format!("{} selects no node; run 'pulsar node label' first", entry.spec.on.join(",")),
+                format!(
+                    "{} selects no node; run 'pulsar node label' first",
+                    entry.spec.on.join(",")
+                ),
             ));
         }
         for node in world.config.nodes.values() {
-            if let Some(own) = entry.spec.ip.iter().find(|own| node.addr.parse().is_ok_and(|at: SocketAddr| at.ip() == own.ip)) {
+            if let Some(own) = entry.spec.ip.iter().find(|own| {
+                node.addr
+                    .parse()
+                    .is_ok_and(|at: SocketAddr| at.ip() == own.ip)
+            }) {
                 return Err(Mistake::new(
                     "ip",
-                    format!("{} belongs to node {}; choose an address that no machine has", own.ip, node.name),
+                    format!(
+                        "{} belongs to node {}; choose an address that no machine has",
+                        own.ip, node.name
+                    ),
                 ));
             }
         }
         let mut homes = Vec::new();
         for dir in entry.spec.dirs() {
-            let old = known
-                .and_then(|known| known.spec.dirs().zip(known.home.iter().chain(&known.more_homes)).find(|(own, _)| *own == dir));
-            homes.push(match old.filter(|(_, home)| world.config.filesystems.contains_key(&home.fs)) {
-                Some((_, home)) => home.clone(),
-                None => Box::pin(self.find_home(mounts, dir)).await.map_err(|why| Mistake::new("dir", why))?,
+            let old = known.and_then(|known| {
+                known
+                    .spec
+                    .dirs()
+                    .zip(known.home.iter().chain(&known.more_homes))
+                    .find(|(own, _)| *own == dir)
             });
+            homes.push(
+                match old.filter(|(_, home)| world.config.filesystems.contains_key(&home.fs)) {
+                    Some((_, home)) => home.clone(),
+                    None => Box::pin(self.find_home(mounts, dir))
+                        .await
+                        .map_err(|why| Mistake::new("dir", why))?,
+                },
+            );
         }
         Ok(homes)
     }
 
     /// Finds the mount of a directory. Of equal mount points, the first one counts.
     async fn find_home(&self, mounts: &[MountInfo], dir: &str) -> Result<Home, String> {
-        let inside = mounts.iter().rev().filter_map(|mount| Some((mount, Path::new(dir).strip_prefix(&mount.dir).ok()?)));
-        let found = inside.filter(|(mount, _)| !is_reserved(&mount.fs)).max_by_key(|(mount, _)| mount.dir.len());
-        let (mount, path) =
-            found.ok_or_else(|| format!("{dir:?} lies on no mount of this cluster, so no other node could reach it"))?;
-        let (id, fs) = self.node.filesystem(&mount.fs).await.map_err(|error| error.message)?;
+        let inside = mounts
+            .iter()
+            .rev()
+            .filter_map(|mount| Some((mount, Path::new(dir).strip_prefix(&mount.dir).ok()?)));
+        let found = inside
+            .filter(|(mount, _)| !is_reserved(&mount.fs))
+            .max_by_key(|(mount, _)| mount.dir.len());
+        let (mount, path) = found.ok_or_else(|| {
+            format!("{dir:?} lies on no mount of this cluster, so no other node could reach it")
+        })?;
+        let (id, fs) = self
+            .node
+            .filesystem(&mount.fs)
+            .await
+            .map_err(|error| error.message)?;
         let mut ino = fs.root();
         for step in path {
-            let found = fs.lookup(ino, step.as_encoded_bytes()).await.map_err(|error| format!("cannot find {dir:?}: {error}"))?;
+            let found = fs
+                .lookup(ino, step.as_encoded_bytes())
+                .await
+                .map_err(|error| format!("cannot find {dir:?}: {error}"))?;
             if found.kind != fs::FileKind::Directory {
-                return Err(format!("{step:?} in {dir:?} is no directory; write the path without links"));
+                return Err(format!(
+                    "{step:?} in {dir:?} is no directory; write the path without links"
+                ));
             }
             ino = found.ino;
         }
-        Ok(Home { fs: id, mount: mount.dir.clone() })
+        Ok(Home {
+            fs: id,
+            mount: mount.dir.clone(),
+        })
     }
 
     /// Makes a change durable. Returns the state before it, with the new catalog.
-    pub(crate) async fn edit(self: &Arc<Self>, change: Change, answers: &Answers) -> Outcome<World> {
+    pub(crate) async fn edit(
+        self: &Arc<Self>,
+        change: Change,
+        answers: &Answers,
+    ) -> Outcome<World> {
         // This may take minutes, so other commands must not wait for it.
         let world = self.look().await?;
         if let Ok(next) = preview(&world, &change) {
@@ -217,8 +380,11 @@ impl Services {
         }
         let (this, answers, (done, result)) = (self.clone(), answers.clone(), oneshot::channel());
         // The change continues if the client disconnects.
-        self.node.spawn(async move { drop(done.send(this.edit_under_lock(&change, &answers).await)) });
-        result.await.unwrap_or_else(|_| Err(Failure::new("the daemon is stopping")))
+        self.node
+            .spawn(async move { drop(done.send(this.edit_under_lock(&change, &answers).await)) });
+        result
+            .await
+            .unwrap_or_else(|_| Err(Failure::new("the daemon is stopping")))
     }
 
     async fn edit_under_lock(&self, change: &Change, answers: &Answers) -> Outcome<World> {
@@ -240,7 +406,11 @@ impl Services {
     pub(crate) async fn lock_for_edit(&self) -> Outcome<(MutexGuard<'_, ()>, Incarnation)> {
         let locked = async {
             let one = self.editing.lock().await;
-            let _ = self.plans.subscribe().wait_for(|plans| plans.has_resumed).await;
+            let _ = self
+                .plans
+                .subscribe()
+                .wait_for(|plans| plans.has_resumed)
+                .await;
             self.gather_offers().await;
             loop {
                 let (life, restart_lock) = (lock::life(&self.node), self.restart_lock.read().await);
@@ -253,8 +423,11 @@ impl Services {
                 sleep(RETRY).await;
             }
         };
-        let late = "another command is changing the services, or the cluster does not answer; nothing was changed";
-        timeout(LOCK_TIME_MAX, locked).await.map_err(|_| Failure::new(late))
+        let late = "another command is changing the services, or the cluster does not answer; \
+                    nothing was changed";
+        timeout(LOCK_TIME_MAX, locked)
+            .await
+            .map_err(|_| Failure::new(late))
     }
 
     pub(crate) async fn end_editing(&self) {
@@ -262,7 +435,12 @@ impl Services {
         Lock::CATALOG.release(&self.node).await;
     }
 
-    async fn edit_locked(&self, change: &Change, life: Incarnation, answers: &Answers) -> Outcome<World> {
+    async fn edit_locked(
+        &self,
+        change: &Change,
+        life: Incarnation,
+        answers: &Answers,
+    ) -> Outcome<World> {
         let mut world = World::clone(&*self.look().await?);
         let mut next = preview(&world, change)?;
         self.admit_log_limits(&world.catalog, &next).await?;
@@ -276,7 +454,14 @@ impl Services {
         }
         Box::pin(self.carry_terms(&world.catalog, &mut next)).await?;
         self.publish(&next, life).await?;
-        let units = |catalog: &Catalog| BTreeSet::from_iter(catalog.services.iter().filter_map(|own| own.spec.unit.clone()));
+        let units = |catalog: &Catalog| {
+            BTreeSet::from_iter(
+                catalog
+                    .services
+                    .iter()
+                    .filter_map(|own| own.spec.unit.clone()),
+            )
+        };
         if units(&world.catalog) != units(&next) {
             Box::pin(self.gather_guards()).await;
         }
@@ -284,16 +469,29 @@ impl Services {
         if let Err(error) = self.sweep(&next).await {
             note(answers, format!("warning: {error}")).await;
         }
-        Ok(World { catalog: next, ..world })
+        Ok(World {
+            catalog: next,
+            ..world
+        })
     }
 
     async fn publish(&self, catalog: &Catalog, life: Incarnation) -> Outcome<()> {
-        let written = Store::open(&self.node).await?.put(CATALOG, catalog, &|| Lock::CATALOG.is_held(&self.node, life)).await;
+        let written = Store::open(&self.node)
+            .await?
+            .put(CATALOG, catalog, &|| {
+                Lock::CATALOG.is_held(&self.node, life)
+            })
+            .await;
         self.announce();
-        written.map_err(|error| Failure::new(format!("{error}; 'pulsar ha status' shows whether the change has happened")))
+        written.map_err(|error| {
+            Failure::new(format!(
+                "{error}; 'pulsar ha status' shows whether the change has happened"
+            ))
+        })
     }
 
-    /// Deletes the data that belongs to no resource group of this catalog, and to none of a later one.
+    /// Deletes the data that belongs to no resource group of this catalog, and to none of a later
+    /// one.
     async fn sweep(&self, catalog: &Catalog) -> Outcome<()> {
         let keys = Vec::from_iter(catalog.services.iter().map(Service::data_key));
         let is_left = |key: &str| {
@@ -301,10 +499,19 @@ impl Services {
                 && !keys.contains(&key.trim_end_matches(IMAGE_SUFFIX).into())
         };
         let config = self.node.config();
-        for name in [FS_NAME, JOURNALS_NAME].into_iter().filter(|name| config.fs_named(name).is_some_and(|(_, fs)| fs.formatted))
+        for name in [FS_NAME, JOURNALS_NAME]
+            .into_iter()
+            .filter(|name| config.fs_named(name).is_some_and(|(_, fs)| fs.formatted))
         {
             let what = || format!("cannot delete old data in file system {name}");
-            Box::pin(Store::named(&self.node, name).await.context(what)?.remove(is_left)).await.context(what)?;
+            Box::pin(
+                Store::named(&self.node, name)
+                    .await
+                    .context(what)?
+                    .remove(is_left),
+            )
+            .await
+            .context(what)?;
         }
         Ok(())
     }
@@ -318,10 +525,14 @@ mod tests {
     /// The catalog after `pulsar apply` of these keys.
     fn applied(world: &World, lines: &'static str) -> Catalog {
         let change: Change = Box::new(|_, next| {
-            for new in crate::groups::catalog::tests::catalog(lines).unwrap().services {
+            for new in crate::groups::catalog::tests::catalog(lines)
+                .unwrap()
+                .services
+            {
                 next.set(&new.name, &new.spec, None).unwrap();
             }
-            next.arrange().map_err(|(_, mistake)| Failure::new(mistake.text))
+            next.arrange()
+                .map_err(|(_, mistake)| Failure::new(mistake.text))
         });
         preview(world, &change).unwrap()
     }
@@ -332,35 +543,75 @@ mod tests {
         run_on(&mut world, 1, &["a"]);
         let mut plan = |level, takes_care| {
             Arc::make_mut(&mut world.config).level = level;
-            world.records.values_mut().for_each(|record| record.progress.takes_care = takes_care);
+            world
+                .records
+                .values_mut()
+                .for_each(|record| record.progress.takes_care = takes_care);
             world.plan_for(&applied(&world, "a.ip = '::3'")).concat()
         };
         assert_eq!(plan(Level::HOLDS, true), "change a (ip), without a restart");
-        assert_eq!([plan(Level::HOLDS, false), plan(Level::CALLS, true)], ["change a (ip), and restart it"; 2]);
+        assert_eq!(
+            [plan(Level::HOLDS, false), plan(Level::CALLS, true)],
+            ["change a (ip), and restart it"; 2]
+        );
     }
 
     #[test]
     fn the_plan_names_a_move() {
         let mut world = world("a");
         run_on(&mut world, 1, &["a"]);
-        let plans = ["a.on = 'n1'", "a.on = 'n2'"].map(|lines| world.plan_for(&applied(&world, lines)).concat());
-        assert_eq!(plans, ["change a (on), without a restart", "change a (on), and move it to another node"]);
+        let plans = ["a.on = 'n1'", "a.on = 'n2'"]
+            .map(|lines| world.plan_for(&applied(&world, lines)).concat());
+        assert_eq!(
+            plans,
+            [
+                "change a (on), without a restart",
+                "change a (on), and move it to another node"
+            ]
+        );
     }
 
     #[test]
     fn no_change_ends_a_repair() {
         let mut world = world("a");
         run_on(&mut world, 1, &["a"]);
-        world.catalog.maintained.insert(world.catalog.services[0].name.clone());
+        world
+            .catalog
+            .maintained
+            .insert(world.catalog.services[0].name.clone());
         // The administrator has stopped the unit, and has started it again.
-        let members = world.records.values_mut().flat_map(|record| record.progress.members.values_mut());
+        let members = world
+            .records
+            .values_mut()
+            .flat_map(|record| record.progress.members.values_mut());
         members.for_each(|member| member.state = crate::messages::ServiceState::Waiting);
-        let refusal = |lines| world.spare_running(&world.with(&applied(&world, lines))).err().map(|error| error.message);
-        for lines in ["a.env.A = '1'", "a.ip = '::2'", "a.on = 'n2'", "a.with = 'b'\nb"] {
-            assert!(refusal(lines).is_some_and(|text| text.contains("maintenance")), "{lines}");
+        let refusal = |lines| {
+            world
+                .spare_running(&world.with(&applied(&world, lines)))
+                .err()
+                .map(|error| error.message)
+        };
+        for lines in [
+            "a.env.A = '1'",
+            "a.ip = '::2'",
+            "a.on = 'n2'",
+            "a.with = 'b'\nb",
+        ] {
+            assert!(
+                refusal(lines).is_some_and(|text| text.contains("maintenance")),
+                "{lines}"
+            );
         }
         assert_eq!(refusal("a.check = 'true'"), None);
-        assert!(applied(&world, "a\nb.with = 'a'\nb.on = 'n2'").moves.is_empty());
-        assert!(world.require_restart(&world.catalog.services[0], |_| false).is_err());
+        assert!(
+            applied(&world, "a\nb.with = 'a'\nb.on = 'n2'")
+                .moves
+                .is_empty()
+        );
+        assert!(
+            world
+                .require_restart(&world.catalog.services[0], |_| false)
+                .is_err()
+        );
     }
 }

@@ -1,12 +1,13 @@
 //! Keeps two owners of a resource group apart in time.
 //!
-//! An owner's service leases end one *grace* after its node lease. So an election, which can outlast a lease, disturbs no
-//! service. The lock passes on at least half a grace after the lease has ended, and the successor then waits one more grace. That
-//! leaves the old supervisor half a grace to freeze its programs.
+//! An owner's service leases end one *grace* after its node lease. So an election, which can
+//! outlast a lease, disturbs no service. The lock passes on at least half a grace after the lease
+//! has ended, and the successor then waits one more grace. That leaves the old supervisor half a
+//! grace to freeze its programs.
 //!
-//! A crash frees the lock at once, and the supervisor then kills its programs at once. But a supervisor that expects a restart
-//! keeps them until its service lease ends. So the owner first marks the group, and a successor that finds the mark waits for a
-//! whole service lease.
+//! A crash frees the lock at once, and the supervisor then kills its programs at once. But a
+//! supervisor that expects a restart keeps them until its service lease ends. So the owner first
+//! marks the group, and a successor that finds the mark waits for a whole service lease.
 //!
 //! Invariant: the durable mark is `Restarting` whenever the supervisor may expect a restart.
 //!
@@ -45,7 +46,8 @@ impl Mark {
     }
 }
 
-/// A mark, with the number of changes before it. The same mark may be on its way to the disks twice.
+/// A mark, with the number of changes before it. The same mark may be on its way to the disks
+/// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marking {
     /// The state to store.
@@ -55,7 +57,10 @@ pub struct Marking {
 
 impl Marking {
     /// The last marking of a term.
-    pub const RELEASED: Marking = Marking { mark: Mark::Released, changes: u64::MAX };
+    pub const RELEASED: Marking = Marking {
+        mark: Mark::Released,
+        changes: u64::MAX,
+    };
 }
 
 /// The owner's side of one term, in one daemon.
@@ -74,13 +79,32 @@ pub struct Tenure {
 impl Tenure {
     /// Begins with a new supervisor. The mark `Held` must be durable.
     pub fn new(timing: &Timing) -> Tenure {
-        Tenure { grace: grace(timing), marking: Marking { mark: Mark::Held, changes: 0 }, serial: 0, confirmed: 0, warned: None }
+        Tenure {
+            grace: grace(timing),
+            marking: Marking {
+                mark: Mark::Held,
+                changes: 0,
+            },
+            serial: 0,
+            confirmed: 0,
+            warned: None,
+        }
     }
 
-    /// Continues with the supervisor of the previous daemon, whose newest service lease has this serial number.
+    /// Continues with the supervisor of the previous daemon, whose newest service lease has this
+    /// serial number.
     pub fn resume(timing: &Timing, serial: u64) -> Tenure {
-        let marking = Marking { mark: Mark::Restarting, changes: 0 };
-        Tenure { marking, serial, confirmed: serial, warned: Some((serial, serial)), ..Tenure::new(timing) }
+        let marking = Marking {
+            mark: Mark::Restarting,
+            changes: 0,
+        };
+        Tenure {
+            marking,
+            serial,
+            confirmed: serial,
+            warned: Some((serial, serial)),
+            ..Tenure::new(timing)
+        }
     }
 
     /// Notes the newest service lease that the supervisor has.
@@ -96,15 +120,22 @@ impl Tenure {
     /// The marking that the owner must make durable next.
     pub fn marking(&mut self, wants_restart: bool) -> Marking {
         let may_expect = self.warned.is_some_and(|(_, last)| self.confirmed <= last);
-        let mark = if wants_restart || may_expect { Mark::Restarting } else { Mark::Held };
+        let mark = if wants_restart || may_expect {
+            Mark::Restarting
+        } else {
+            Mark::Held
+        };
         if mark != self.marking.mark {
-            self.marking = Marking { mark, changes: self.marking.changes + 1 };
+            self.marking = Marking {
+                mark,
+                changes: self.marking.changes + 1,
+            };
         }
         self.marking
     }
 
-    /// Issues a service lease. The node must have held the resource group's lock after it read `lease_until`. `stored` is the
-    /// durable marking.
+    /// Issues a service lease. The node must have held the resource group's lock after it read
+    /// `lease_until`. `stored` is the durable marking.
     pub fn service_lease(
         &mut self,
         lease_until: Instant,
@@ -115,16 +146,29 @@ impl Tenure {
         let expects_restart = wants_restart && stored == Some(self.marking(wants_restart));
         self.serial += 1;
         if expects_restart {
-            let first = self.warned.filter(|(_, last)| last + 1 == self.serial).map_or(self.serial, |(first, _)| first);
+            let first = self
+                .warned
+                .filter(|(_, last)| last + 1 == self.serial)
+                .map_or(self.serial, |(first, _)| first);
             self.warned = Some((first, self.serial));
         }
-        let until = if lease_until == Instant(0) { lease_until } else { lease_until + self.grace };
-        ServiceLease { serial: self.serial, until, is_calm: is_calm && !wants_restart, expects_restart }
+        let until = if lease_until == Instant(0) {
+            lease_until
+        } else {
+            lease_until + self.grace
+        };
+        ServiceLease {
+            serial: self.serial,
+            until,
+            is_calm: is_calm && !wants_restart,
+            expects_restart,
+        }
     }
 
     /// Whether the supervisor would keep its programs if the daemon ended now.
     pub fn is_warned(&self) -> bool {
-        self.warned.is_some_and(|(first, last)| last == self.serial && self.confirmed >= first)
+        self.warned
+            .is_some_and(|(first, last)| last == self.serial && self.confirmed >= first)
     }
 }
 
@@ -136,7 +180,11 @@ mod tests {
     fn restarts_are_marked_before_they_are_announced() {
         let (mut tenure, lease) = (Tenure::new(&Timing::default()), Instant(1));
         let held = tenure.marking(false);
-        assert!(!tenure.service_lease(lease, true, true, Some(held)).expects_restart);
+        assert!(
+            !tenure
+                .service_lease(lease, true, true, Some(held))
+                .expects_restart
+        );
         let first = tenure.marking(true);
         let warning = tenure.service_lease(lease, true, true, Some(first));
         assert!(warning.expects_restart && !tenure.is_warned());
@@ -146,6 +194,11 @@ mod tests {
         assert_eq!(tenure.marking(false).mark, Mark::Restarting);
         tenure.confirm(all_clear.serial);
         assert_eq!(tenure.marking(false).mark, Mark::Held);
-        assert!(!tenure.service_lease(lease, true, true, Some(first)).expects_restart, "the mark Held may still land");
+        assert!(
+            !tenure
+                .service_lease(lease, true, true, Some(first))
+                .expects_restart,
+            "the mark Held may still land"
+        );
     }
 }

@@ -13,43 +13,83 @@ impl World {
     /// Says why each node cannot take a service.
     pub(crate) fn refusals(&self, service: &Service) -> Vec<String> {
         let nodes = self.config.nodes.iter();
-        let why_not = |id| self.lacks(id, self.means(id), service).find(|lack| *lack != Lack::Maintenance);
-        nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?))).collect()
+        let why_not = |id| {
+            self.lacks(id, self.means(id), service)
+                .find(|lack| *lack != Lack::Maintenance)
+        };
+        nodes
+            .filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?)))
+            .collect()
     }
 
     /// A warning for each node that is eligible for a service, but has failed its rehearsal.
     pub(crate) fn doubts(&self, service: &Service) -> Vec<String> {
         let warning = |node: &NodeId| {
-            let lack = self
-                .why_not(*node, service)
-                .filter(|lack| lack.effect(self.means(*node)) == Effect::Doubt && *lack != Lack::Maintenance)?;
-            Some(format!("warning: {} could not take over {}, because it {lack}", node_name(&self.config, *node), service.name))
+            let lack = self.why_not(*node, service).filter(|lack| {
+                lack.effect(self.means(*node)) == Effect::Doubt && *lack != Lack::Maintenance
+            })?;
+            Some(format!(
+                "warning: {} could not take over {}, because it {lack}",
+                node_name(&self.config, *node),
+                service.name
+            ))
         };
-        let others = self.offers.keys().filter(|node| self.holder(&service.group) != Some(**node)).filter_map(warning);
-        others.chain(self.oversized(service).map(|problem| format!("warning: {}", problem.what))).collect()
+        let others = self
+            .offers
+            .keys()
+            .filter(|node| self.holder(&service.group) != Some(**node))
+            .filter_map(warning);
+        others
+            .chain(
+                self.oversized(service)
+                    .map(|problem| format!("warning: {}", problem.what)),
+            )
+            .collect()
     }
 
     /// Says why some nodes cannot take a resource group over.
     pub(crate) fn refusals_of(&self, group: &Name, is_meant: impl Fn(NodeId) -> bool) -> String {
-        let why_not = |id| self.needed(group).find_map(|service| self.why_not(id, service));
+        let why_not = |id| {
+            self.needed(group)
+                .find_map(|service| self.why_not(id, service))
+        };
         let nodes = self.config.nodes.iter().filter(|(id, _)| is_meant(**id));
-        let reasons: Vec<String> = nodes.filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?))).collect();
-        if reasons.is_empty() { "the cluster has no other node".into() } else { reasons.join(", ") }
+        let reasons: Vec<String> = nodes
+            .filter_map(|(id, node)| Some(format!("{} {}", node.name, why_not(*id)?)))
+            .collect();
+        if reasons.is_empty() {
+            "the cluster has no other node".into()
+        } else {
+            reasons.join(", ")
+        }
     }
 
     pub(crate) fn status_of(&self, service: &Service) -> ServiceStatus {
         let (record, (state, reason)) = (self.records.get(&service.group), self.state_of(service));
-        let trouble = self.trouble(service).filter(|_| state == ServiceState::Running);
-        let reason = trouble.map_or_else(|| reason.to_string(), |why| format!("runs, but its checkpoints fail: {why}"));
+        let trouble = self
+            .trouble(service)
+            .filter(|_| state == ServiceState::Running);
+        let reason = trouble.map_or_else(
+            || reason.to_string(),
+            |why| format!("runs, but its checkpoints fail: {why}"),
+        );
         // No packet leaves such a service.
-        let state = if trouble.is_some() && service.spec.hold { ServiceState::Failing } else { state };
-        let holder = self.holder(&service.group).filter(|_| state != ServiceState::Stopped);
+        let state = if trouble.is_some() && service.spec.hold {
+            ServiceState::Failing
+        } else {
+            state
+        };
+        let holder = self
+            .holder(&service.group)
+            .filter(|_| state != ServiceState::Stopped);
         let fs_name = |home: &Home| Some(self.config.filesystems.get(&home.fs)?.name.clone());
         ServiceStatus {
             name: service.name.to_string(),
             state,
             node: holder.map(|node| node_name(&self.config, node)),
-            term: record.map_or(0, |record| u64::from(record.term.0) + u64::from(self.catalog.terms.lead(&service.name))),
+            term: record.map_or(0, |record| {
+                u64::from(record.term.0) + u64::from(self.catalog.terms.lead(&service.name))
+            }),
             reason,
             group: service.group.to_string(),
             addresses: service.spec.ip.iter().map(ToString::to_string).collect(),
@@ -72,44 +112,86 @@ impl World {
 
     /// The last failure of a service that still counts.
     pub(crate) fn failure_of(&self, service: &Service) -> Option<Reason> {
-        self.history(&service.group).failures.last.filter(|(name, _)| *name == service.name).map(|(_, why)| why)
+        self.history(&service.group)
+            .failures
+            .last
+            .filter(|(name, _)| *name == service.name)
+            .map(|(_, why)| why)
     }
 
     fn has_failed_everywhere(&self, group: &Name) -> bool {
         let failed = self.history(group).nodes;
-        self.offers.keys().all(|node| self.fit(*node, group) == 0 || failed.contains(node))
+        self.offers
+            .keys()
+            .all(|node| self.fit(*node, group) == 0 || failed.contains(node))
     }
 
     /// The stopped service that keeps this one from running. That may be this one itself.
     pub(crate) fn stopped_before<'a>(&'a self, service: &'a Service) -> Option<&'a Name> {
-        let before = self.catalog.services_in(&service.group).take_while(|other| other.name != service.name);
-        [service].into_iter().chain(before).find(|other| other.is_stopped).map(|other| &other.name)
+        let before = self
+            .catalog
+            .services_in(&service.group)
+            .take_while(|other| other.name != service.name);
+        [service]
+            .into_iter()
+            .chain(before)
+            .find(|other| other.is_stopped)
+            .map(|other| &other.name)
     }
 
     /// The state of a service, and its reason.
     pub(crate) fn state_of(&self, service: &Service) -> (ServiceState, Reason) {
-        let member = self.live(&service.group).and_then(|record| record.progress.members.get(&service.name));
-        let is_retiring = [&service.name, &service.group].iter().any(|name| self.catalog.retiring.contains(*name));
-        match (member, self.failure_of(service), self.stopped_before(service)) {
-            (Some(member), ..) if member.runs.is_some() && member.state != ServiceState::Starting => {
+        let member = self
+            .live(&service.group)
+            .and_then(|record| record.progress.members.get(&service.name));
+        let is_retiring = [&service.name, &service.group]
+            .iter()
+            .any(|name| self.catalog.retiring.contains(*name));
+        match (
+            member,
+            self.failure_of(service),
+            self.stopped_before(service),
+        ) {
+            (Some(member), ..)
+                if member.runs.is_some() && member.state != ServiceState::Starting =>
+            {
                 (member.state, member.reason.clone())
             }
-            (.., Some(stopped)) if *stopped == service.name => (ServiceState::Stopped, Reason::None),
-            (.., Some(stopped)) => (ServiceState::Stopped, Reason::Follows(format!("{stopped}, which is stopped"))),
+            (.., Some(stopped)) if *stopped == service.name => {
+                (ServiceState::Stopped, Reason::None)
+            }
+            (.., Some(stopped)) => (
+                ServiceState::Stopped,
+                Reason::Follows(format!("{stopped}, which is stopped")),
+            ),
             _ if is_retiring => (ServiceState::Waiting, Reason::Retiring),
-            _ if self.holder(&service.group).is_none() && self.offers.keys().all(|node| self.fit(*node, &service.group) == 0) => {
+            _ if self.holder(&service.group).is_none()
+                && self
+                    .offers
+                    .keys()
+                    .all(|node| self.fit(*node, &service.group) == 0) =>
+            {
                 let first = self.catalog.get(&service.group).unwrap_or(service);
                 let why = self.refusals(first).join(", ");
-                if self.config.nodes.keys().any(|node| matches!(self.why_not(*node, first), Some(Lack::Library(_)))) {
+                if self
+                    .config
+                    .nodes
+                    .keys()
+                    .any(|node| matches!(self.why_not(*node, first), Some(Lack::Library(_))))
+                {
                     (ServiceState::Stuck, Reason::CannotRestore(why))
                 } else {
                     (ServiceState::Waiting, Reason::NoNode(why))
                 }
             }
-            (_, Some(failure @ Reason::CannotRestore(_)), _) if self.has_failed_everywhere(&service.group) => {
+            (_, Some(failure @ Reason::CannotRestore(_)), _)
+                if self.has_failed_everywhere(&service.group) =>
+            {
                 (ServiceState::Stuck, failure)
             }
-            (Some(member), ..) if member.reason == Reason::Maintained => (member.state, Reason::Maintained),
+            (Some(member), ..) if member.reason == Reason::Maintained => {
+                (member.state, Reason::Maintained)
+            }
             (_, Some(failure), _) => (ServiceState::Failing, failure),
             (Some(member), ..) => (member.state, member.reason.clone()),
             (None, ..) => (ServiceState::Waiting, Reason::NoOwner),
@@ -122,8 +204,11 @@ impl World {
             return None;
         }
         let reasons = self.refusals_of(group, |node| node != holder);
-        let what =
-            format!("no other node could take over {} from {}: {reasons}", service.title(), node_name(&self.config, holder));
+        let what = format!(
+            "no other node could take over {} from {}: {reasons}",
+            service.title(),
+            node_name(&self.config, holder)
+        );
         Some(Problem {
             code: "no_standby_node".into(),
             level: Level::Warning,

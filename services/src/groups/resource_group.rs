@@ -1,10 +1,12 @@
-//! One term of a resource group on its owner: the lock, the wait for the predecessor, the service leases, and the release.
+//! One term of a resource group on its owner: the lock, the wait for the predecessor, the service
+//! leases, and the release.
 //!
 //! Invariants:
-//! - The service leases never wait for the store. So a service survives while the state is out of reach.
+//! - The service leases never wait for the store. So a service survives while the state is out of
+//!   reach.
 //! - The owner releases the lock only when nothing of the group is left on its machine.
-//! - The owner reads the catalog after its first record is durable. A command reads the record after its catalog is durable. So
-//!   one of them sees the other.
+//! - The owner reads the catalog after its first record is durable. A command reads the record
+//!   after its catalog is durable. So one of them sees the other.
 
 use super::builtin::BuiltinTerm;
 use super::catalog::{Service, Term};
@@ -56,14 +58,26 @@ struct ResourceGroup<'a> {
 }
 
 impl Services {
-    /// Takes a free resource group, unless another node has had it after the term `last`. Returns at the end of the term.
-    pub(crate) async fn take_group(self: Arc<Self>, name: Name, last: Term, builtin: Option<Service>) {
+    /// Takes a free resource group, unless another node has had it after the term `last`. Returns
+    /// at the end of the term.
+    pub(crate) async fn take_group(
+        self: Arc<Self>,
+        name: Name,
+        last: Term,
+        builtin: Option<Service>,
+    ) {
         let life = lock::life(&self.node);
         let restart_lock = self.restart_lock.read().await;
         let is_taken = Lock::of(&name).take(&self.node, last.next()).await;
         drop(restart_lock);
         if let Some(life) = life.filter(|_| is_taken)
-            && let Err(error) = (ResourceGroup { services: &self, name: &name, life }).begin(last, builtin).await
+            && let Err(error) = (ResourceGroup {
+                services: &self,
+                name: &name,
+                life,
+            })
+            .begin(last, builtin)
+            .await
         {
             tracing::warn!("this node cannot take service {name}: {error}");
             sleep(RETRY).await;
@@ -71,15 +85,28 @@ impl Services {
         self.leave(&name, is_taken).await;
     }
 
-    /// Continues a resource group of the previous daemon. Without `life`, the lock is lost, and this only clears the group.
+    /// Continues a resource group of the previous daemon. Without `life`, the lock is lost, and
+    /// this only clears the group.
     pub(crate) async fn continue_group(self: Arc<Self>, name: Name, life: Option<Incarnation>) {
         if let Some(life) = life {
-            let group = ResourceGroup { services: &self, name: &name, life };
+            let group = ResourceGroup {
+                services: &self,
+                name: &name,
+                life,
+            };
             // A supervisor without a term has never had orders.
-            if let Some((link, report)) =
-                greet(self.machine.connect(&name).await).await.ok().filter(|(_, r)| r.progress.term.0 > 0)
+            if let Some((link, report)) = greet(self.machine.connect(&name).await)
+                .await
+                .ok()
+                .filter(|(_, r)| r.progress.term.0 > 0)
             {
-                group.hold(Tenure::resume(&self.timing, report.serial), Occupant::Supervisor(Ok(link)), report.progress).await;
+                group
+                    .hold(
+                        Tenure::resume(&self.timing, report.serial),
+                        Occupant::Supervisor(Ok(link)),
+                        report.progress,
+                    )
+                    .await;
             }
         }
         self.leave(&name, true).await;
@@ -112,7 +139,10 @@ impl Services {
 /// Waits for the first report of a supervisor.
 async fn greet(link: Result<Link, String>) -> Result<(Link, Report), String> {
     let mut link = link?;
-    let report = timeout(GREETING_MAX, link.reports.recv()).await.ok().flatten();
+    let report = timeout(GREETING_MAX, link.reports.recv())
+        .await
+        .ok()
+        .flatten();
     Ok((link, report.ok_or("it does not answer")?))
 }
 
@@ -122,11 +152,18 @@ impl ResourceGroup<'_> {
     }
 
     async fn read(&self) -> Outcome<Record> {
-        Ok(Store::open(&self.services.node).await?.get(&Record::key(self.name)).await?.unwrap_or_default())
+        Ok(Store::open(&self.services.node)
+            .await?
+            .get(&Record::key(self.name))
+            .await?
+            .unwrap_or_default())
     }
 
     async fn write(&self, record: &Record) -> Outcome<()> {
-        Store::open(&self.services.node).await?.put(&Record::key(self.name), record, &|| self.is_held()).await?;
+        Store::open(&self.services.node)
+            .await?
+            .put(&Record::key(self.name), record, &|| self.is_held())
+            .await?;
         self.services.announce();
         Ok(())
     }
@@ -144,22 +181,36 @@ impl ResourceGroup<'_> {
                 let link = services.machine.start(self.name).await;
                 drop(restart_lock);
                 let link = greet(link).await.map(|(link, _)| link);
-                // The predecessor's mark stays until then, because this node may die during the wait.
+                // The predecessor's mark stays until then, because this node may die during the
+                // wait.
                 sleep_until(taken + before.mark.delay(&services.timing)).await;
                 Occupant::Supervisor(link)
             }
         };
-        let catalog = services.world.borrow().as_ref().map(|world| world.catalog.clone()).unwrap_or_default();
-        let record = before.succeed((services.node.cluster().local(), self.life), &catalog, self.name);
-        // A record that has failed to flush may be visible, so this node must go through with the term.
-        while let Err(error) = async { self.write(&record).await.and(services.refresh().await) }.await {
+        let catalog = services
+            .world
+            .borrow()
+            .as_ref()
+            .map(|world| world.catalog.clone())
+            .unwrap_or_default();
+        let record = before.succeed(
+            (services.node.cluster().local(), self.life),
+            &catalog,
+            self.name,
+        );
+        // A record that has failed to flush may be visible, so this node must go through with the
+        // term.
+        while let Err(error) =
+            async { self.write(&record).await.and(services.refresh().await) }.await
+        {
             if !self.is_held() {
                 return Err(error);
             }
             tracing::warn!("service {} waits: {error}", self.name);
             sleep(10 * RETRY).await;
         }
-        self.hold(Tenure::new(&services.timing), occupant, record.progress).await;
+        self.hold(Tenure::new(&services.timing), occupant, record.progress)
+            .await;
         Ok(())
     }
 
@@ -171,7 +222,9 @@ impl ResourceGroup<'_> {
             let lost = match occupant {
                 Occupant::Supervisor(Ok(link)) => {
                     let mut checkpointers = Checkpointers::new();
-                    let directed = self.direct(tenure, link, &word, storeds, &mut checkpointers).await;
+                    let directed = self
+                        .direct(tenure, link, &word, storeds, &mut checkpointers)
+                        .await;
                     checkpointers.end().await;
                     directed.err()
                 }
@@ -192,22 +245,35 @@ impl ResourceGroup<'_> {
                 word.send_replace((marking, progress.clone()));
             }
         };
-        BuiltinTerm::new(self.services, service, first.term, &is_held).run(first, tell).await
+        BuiltinTerm::new(self.services, service, first.term, &is_held)
+            .run(first, tell)
+            .await
     }
 
     /// Writes each change of the record, until the last one is durable or the lock is lost.
-    async fn record(&self, mut words: watch::Receiver<Word>, stored: &watch::Sender<Option<Marking>>) {
+    async fn record(
+        &self,
+        mut words: watch::Receiver<Word>,
+        stored: &watch::Sender<Option<Marking>>,
+    ) {
         let mut has_warned = false;
         while self.is_held() {
             let (marking, progress) = words.borrow_and_update().clone();
             let written = async {
                 let before = self.read().await?;
                 let mut record = before.clone();
-                (record.owner, record.mark) = (Some((self.services.node.cluster().local(), self.life)), marking.mark);
+                (record.owner, record.mark) = (
+                    Some((self.services.node.cluster().local(), self.life)),
+                    marking.mark,
+                );
                 record.term = progress.term;
                 record.update(progress);
                 // A failed write may be visible without being durable.
-                if record == before && !has_warned { Ok(()) } else { self.write(&record).await }
+                if record == before && !has_warned {
+                    Ok(())
+                } else {
+                    self.write(&record).await
+                }
             };
             if let Err(error) = written.await {
                 if !std::mem::replace(&mut has_warned, true) && self.is_held() {
@@ -224,8 +290,8 @@ impl ResourceGroup<'_> {
         }
     }
 
-    /// Sends service leases and orders until the supervisor runs nothing any more. Fails if the supervisor or the lock is lost
-    /// before that.
+    /// Sends service leases and orders until the supervisor runs nothing any more. Fails if the
+    /// supervisor or the lock is lost before that.
     async fn direct(
         &self,
         mut tenure: Tenure,
@@ -235,18 +301,24 @@ impl ResourceGroup<'_> {
         checkpointers: &mut Checkpointers,
     ) -> Result<(), Reason> {
         let (services, cluster) = (self.services, self.services.node.cluster());
-        let (mut worlds, mut plans, mut progress) =
-            (services.world.subscribe(), services.plans.subscribe(), word.borrow().1.clone());
+        let (mut worlds, mut plans, mut progress) = (
+            services.world.subscribe(),
+            services.plans.subscribe(),
+            word.borrow().1.clone(),
+        );
         // The supervisor's own report.
         let (mut said, mut insides) = (progress.clone(), checkpointers.insides.subscribe());
         // `yields` is the service lease that went with the last orders of this term.
-        let (mut sent, mut yields, mut confirmed, mut next) = (None::<Orders>, None::<u64>, 0, Instant::now());
+        let (mut sent, mut yields, mut confirmed, mut next) =
+            (None::<Orders>, None::<u64>, 0, Instant::now());
         loop {
             let (lease, plan) = (cluster.lease_until(), *plans.borrow_and_update());
             if !self.is_held() {
                 return Err(Reason::NodeDead);
             }
-            if said.is_idle() && (said.has_given_up || yields.is_some_and(|serial| confirmed >= serial)) {
+            if said.is_idle()
+                && (said.has_given_up || yields.is_some_and(|serial| confirmed >= serial))
+            {
                 self.tell(&progress, &said);
                 word.send_modify(|(_, last)| last.clone_from(&said));
                 return Ok(());
@@ -254,28 +326,76 @@ impl ResourceGroup<'_> {
             if Instant::now() >= next {
                 let world = worlds.borrow_and_update().clone();
                 if let Some(world) = &world {
-                    checkpointers.follow(services, &world.catalog.services, (self.name, progress.term, self.life));
+                    checkpointers.follow(
+                        services,
+                        &world.catalog.services,
+                        (self.name, progress.term, self.life),
+                    );
                 }
                 let (owner, means) = ((cluster.local(), progress.term), services.means());
                 let mut wanted = world.map(|world| {
                     // A store may have taken the name since.
-                    let has_supervisor = world.catalog.get(self.name).is_none_or(|service| !service.is_builtin());
-                    let orders = world.orders(self.name, owner, &means, &progress).filter(|_| has_supervisor)?;
-                    Some(Orders { stalled: world.stalled(self.name, &services.node.held_up()), ..orders })
+                    let has_supervisor = world
+                        .catalog
+                        .get(self.name)
+                        .is_none_or(|service| !service.is_builtin());
+                    let orders = world
+                        .orders(self.name, owner, &means, &progress)
+                        .filter(|_| has_supervisor)?;
+                    Some(Orders {
+                        stalled: world.stalled(self.name, &services.node.held_up()),
+                        ..orders
+                    })
                 });
-                if let Some(Some(orders)) = wanted.as_mut().filter(|_| !store::is_within_reach(&services.node.config())) {
+                if let Some(Some(orders)) = wanted
+                    .as_mut()
+                    .filter(|_| !store::is_within_reach(&services.node.config()))
+                {
                     // No other node could take the resource group.
                     orders.stays_from = Some(0);
                 }
-                wanted.iter_mut().flatten().for_each(|orders| checkpointers.describe(orders));
+                wanted
+                    .iter_mut()
+                    .flatten()
+                    .for_each(|orders| checkpointers.describe(orders));
                 let is_last = yields.is_some() || plan.closes || wanted == Some(None);
-                let Progress { term, edition, basis, .. } = progress;
-                let orders = if is_last { Some(Orders { term, edition, basis, ..Orders::default() }) } else { wanted.flatten() };
-                let orders = orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
+                let Progress {
+                    term,
+                    edition,
+                    basis,
+                    ..
+                } = progress;
+                let orders = if is_last {
+                    Some(Orders {
+                        term,
+                        edition,
+                        basis,
+                        ..Orders::default()
+                    })
+                } else {
+                    wanted.flatten()
+                };
+                let orders =
+                    orders.filter(|orders| sent.as_ref() != Some(orders) && yields.is_none());
                 let is_calm = cluster.now() < lease && is_recovered(&cluster.view().borrow());
-                let service_lease = tenure.service_lease(lease, is_calm, plan.restarts, *stored.borrow_and_update());
-                if link.directives.try_send(Directive { service_lease, orders: orders.clone() }).is_ok() {
-                    (sent, yields) = (orders.or(sent), yields.or(is_last.then_some(service_lease.serial)));
+                let service_lease = tenure.service_lease(
+                    lease,
+                    is_calm,
+                    plan.restarts,
+                    *stored.borrow_and_update(),
+                );
+                if link
+                    .directives
+                    .try_send(Directive {
+                        service_lease,
+                        orders: orders.clone(),
+                    })
+                    .is_ok()
+                {
+                    (sent, yields) = (
+                        orders.or(sent),
+                        yields.or(is_last.then_some(service_lease.serial)),
+                    );
                 }
                 next = Instant::now() + RENEW;
             }
@@ -286,10 +406,20 @@ impl ResourceGroup<'_> {
             let mut complete = said.clone();
             checkpointers.complete(&mut complete);
             services.add_users(&mut complete);
-            self.tell(&std::mem::replace(&mut progress, complete.clone()), &complete);
+            self.tell(
+                &std::mem::replace(&mut progress, complete.clone()),
+                &complete,
+            );
             let new = (tenure.marking(plan.restarts), progress.clone());
             word.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
-            services.set_stage(self.name, if plan.restarts && tenure.is_warned() { Stage::Warned } else { Stage::Held });
+            services.set_stage(
+                self.name,
+                if plan.restarts && tenure.is_warned() {
+                    Stage::Warned
+                } else {
+                    Stage::Held
+                },
+            );
             tokio::select! {
                 biased;
                 report = link.reports.recv() => {
@@ -313,8 +443,8 @@ impl ResourceGroup<'_> {
                 _ = insides.changed() => continue,
                 _ = plans.changed() => {}
                 _ = stored.changed(), if plan.restarts => {}
-                // Each change of any resource group comes here. Only the timer may add to a backlog, because that counts the
-                // supervisor's silence.
+                // Each change of any resource group comes here. Only the timer may add to a
+                // backlog, because that counts the supervisor's silence.
                 _ = worlds.changed(), if tenure.unconfirmed() == 0 => {}
                 () = sleep_until(next) => {}
             }
@@ -322,15 +452,23 @@ impl ResourceGroup<'_> {
         }
     }
 
-    /// Clears the group, and completes its record. `lost` says what has happened to the services, if they did not end in order.
+    /// Clears the group, and completes its record. `lost` says what has happened to the services,
+    /// if they did not end in order.
     async fn end(&self, word: &watch::Sender<Word>, lost: Option<Reason>) {
         self.services.set_stage(self.name, Stage::Passing);
         let (marking, before) = word.borrow().clone();
         let mut last = before.clone();
         if let Some(why) = lost {
-            (last.failures.count, last.failures.last) = (last.failures.count + 1, Some((self.name.clone(), why.clone())));
+            (last.failures.count, last.failures.last) = (
+                last.failures.count + 1,
+                Some((self.name.clone(), why.clone())),
+            );
             last.has_given_up = true;
-            for member in last.members.values_mut().filter(|member| member.runs.is_some()) {
+            for member in last
+                .members
+                .values_mut()
+                .filter(|member| member.runs.is_some())
+            {
                 (member.state, member.reason) = (ServiceState::Failing, why.clone());
             }
             self.tell(&before, &last);
@@ -338,7 +476,11 @@ impl ResourceGroup<'_> {
         }
         let mut cleared = std::pin::pin!(self.services.clear(self.name));
         if timeout(STUCK, &mut cleared).await.is_err() {
-            for member in last.members.values_mut().filter(|member| member.runs.is_some()) {
+            for member in last
+                .members
+                .values_mut()
+                .filter(|member| member.runs.is_some())
+            {
                 (member.state, member.reason) = (ServiceState::Stuck, Reason::Unkillable);
             }
             word.send_replace((marking, last.clone()));
@@ -356,25 +498,57 @@ impl ResourceGroup<'_> {
     fn tell(&self, before: &Progress, now: &Progress) {
         let node = &self.services.node;
         let here = node_name(&node.config(), node.cluster().local());
-        for name in now.members.keys().chain(before.members.keys().filter(|name| !now.members.contains_key(*name))) {
-            let [old, new] = [before, now].map(|progress| progress.members.get(name).filter(|member| member.runs.is_some()));
-            let (kind, bad, text) = match (old.map(|member| member.state), new.map(|member| (member.state, &member.reason))) {
+        for name in now.members.keys().chain(
+            before
+                .members
+                .keys()
+                .filter(|name| !now.members.contains_key(*name)),
+        ) {
+            let [old, new] = [before, now].map(|progress| {
+                progress
+                    .members
+                    .get(name)
+                    .filter(|member| member.runs.is_some())
+            });
+            let (kind, bad, text) = match (
+                old.map(|member| member.state),
+                new.map(|member| (member.state, &member.reason)),
+            ) {
                 (old, Some((new, _))) if old == Some(new) => continue,
-                (_, Some((ServiceState::Running, _))) => {
-                    (Kind::ServiceStarted, false, format!("runs on {here}, in term {}", now.term.0))
-                }
+                (_, Some((ServiceState::Running, _))) => (
+                    Kind::ServiceStarted,
+                    false,
+                    format!("runs on {here}, in term {}", now.term.0),
+                ),
                 (_, Some((ServiceState::Failing | ServiceState::Stuck, why))) => {
                     (Kind::ServiceStopped, true, format!("on {here} {why}"))
                 }
-                (_, Some((ServiceState::Done, _))) => (Kind::ServiceStopped, false, format!("is done on {here}")),
-                (Some(ServiceState::Waiting | ServiceState::Starting | ServiceState::Running), None) => {
-                    (Kind::ServiceStopped, false, format!("has stopped on {here}"))
+                (_, Some((ServiceState::Done, _))) => {
+                    (Kind::ServiceStopped, false, format!("is done on {here}"))
                 }
+                (
+                    Some(ServiceState::Waiting | ServiceState::Starting | ServiceState::Running),
+                    None,
+                ) => (
+                    Kind::ServiceStopped,
+                    false,
+                    format!("has stopped on {here}"),
+                ),
                 _ => continue,
             };
-            let title = self.services.world.borrow().as_ref().and_then(|world| world.catalog.get(name).map(Service::title));
+            let title = self
+                .services
+                .world
+                .borrow()
+                .as_ref()
+                .and_then(|world| world.catalog.get(name).map(Service::title));
             let title = title.unwrap_or_else(|| format!("service {name}"));
-            node.events().add_about(Some(name.whole().to_string()), kind, bad, format!("{title} {text}"));
+            node.events().add_about(
+                Some(name.whole().to_string()),
+                kind,
+                bad,
+                format!("{title} {text}"),
+            );
         }
     }
 }

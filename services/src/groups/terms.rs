@@ -1,6 +1,7 @@
 //! Keeps the term of a service from falling when it changes its resource group.
 //!
-//! Each group counts its own terms. A service adds its *lead* to that count, so outside systems can refuse its old owners.
+//! Each group counts its own terms. A service adds its *lead* to that count, so outside systems can
+//! refuse its old owners.
 
 use super::catalog::Catalog;
 use super::handover::Mark;
@@ -28,13 +29,24 @@ impl Terms {
     }
 
     fn leave(&mut self, name: &Name, group: &Record) {
-        let last = group.term.0.saturating_add(self.leads.remove(name).unwrap_or(0));
+        let last = group
+            .term
+            .0
+            .saturating_add(self.leads.remove(name).unwrap_or(0));
         self.past.push((name.clone(), last));
     }
 
     fn join(&mut self, name: &Name, group: &Record) {
-        let last = self.past.extract_if(.., |(other, _)| other == name).map(|(_, last)| last).max();
-        let first = if group.mark == Mark::Released { group.term.next() } else { group.term };
+        let last = self
+            .past
+            .extract_if(.., |(other, _)| other == name)
+            .map(|(_, last)| last)
+            .max();
+        let first = if group.mark == Mark::Released {
+            group.term.next()
+        } else {
+            group.term
+        };
         let lead = last.map_or(0, |last| last.saturating_add(1).saturating_sub(first.0));
         self.leads.extend((lead > 0).then(|| (name.clone(), lead)));
     }
@@ -46,13 +58,29 @@ impl Services {
         let (store, mut terms) = (Store::open(&self.node).await?, next.terms.clone());
         let leave: fn(&mut Terms, &Name, &Record) = Terms::leave;
         for (own, other, step) in [(before, &*next, leave), (&*next, before, Terms::join)] {
-            for service in own.services.iter().filter(|service| service.spec.kind() == crate::spec::Kind::Service) {
-                if other.get(&service.name).is_none_or(|same| same.group != service.group) {
-                    step(&mut terms, &service.name, &store.get(&Record::key(&service.group)).await?.unwrap_or_default());
+            for service in own
+                .services
+                .iter()
+                .filter(|service| service.spec.kind() == crate::spec::Kind::Service)
+            {
+                if other
+                    .get(&service.name)
+                    .is_none_or(|same| same.group != service.group)
+                {
+                    step(
+                        &mut terms,
+                        &service.name,
+                        &store
+                            .get(&Record::key(&service.group))
+                            .await?
+                            .unwrap_or_default(),
+                    );
                 }
             }
         }
-        terms.past.drain(..terms.past.len().saturating_sub(PAST_MAX));
+        terms
+            .past
+            .drain(..terms.past.len().saturating_sub(PAST_MAX));
         next.terms = terms;
         Ok(())
     }
@@ -77,7 +105,11 @@ mod tests {
             terms.lead(&name)
         };
         assert_eq!(1 + lead_after(4, group(0, Mark::Released)), 5);
-        assert_eq!(2 + lead_after(3, group(2, Mark::Held)), 8, "it joins a term that has begun");
+        assert_eq!(
+            2 + lead_after(3, group(2, Mark::Held)),
+            8,
+            "it joins a term that has begun"
+        );
         assert_eq!(lead_after(2, group(8, Mark::Released)), 0);
     }
 }

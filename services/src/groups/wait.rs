@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep};
 const LOOK: Duration = Duration::from_millis(50);
 /// A command tells its client this often that it still waits.
 const PROGRESS: Duration = Duration::from_secs(1);
-/// A command gives up after a service has been hopeless for this long. A node that restarts has no offer for a moment.
+/// A command gives up after a service has been hopeless for this long. A node that restarts has no
+/// offer for a moment.
 const HOPELESS: Duration = Duration::from_secs(1);
 /// The time for a fail-over, which a command allows beyond those of the services.
 pub(crate) const SLACK: Duration = Duration::from_secs(20);
@@ -33,19 +34,36 @@ pub(super) const KEEPS_TRYING: &str = "the cluster keeps trying";
 
 impl World {
     pub(super) fn groups_of(&self, node: NodeId) -> impl Iterator<Item = &Name> {
-        self.holders.iter().filter(move |(_, (holder, _))| *holder == node).map(|(group, _)| group)
+        self.holders
+            .iter()
+            .filter(move |(_, (holder, _))| *holder == node)
+            .map(|(group, _)| group)
     }
 
     /// Says where a service runs. The first part speaks for all.
     fn whereabouts(&self, service: &Service) -> Option<String> {
-        let holders = self.catalog.parts(&service.name).filter_map(|part| self.holder(&part.group));
-        let nodes = Vec::from_iter(BTreeSet::from_iter(holders).into_iter().map(|node| node_name(&self.config, node)));
+        let holders = self
+            .catalog
+            .parts(&service.name)
+            .filter_map(|part| self.holder(&part.group));
+        let nodes = Vec::from_iter(
+            BTreeSet::from_iter(holders)
+                .into_iter()
+                .map(|node| node_name(&self.config, node)),
+        );
         let line = match (self.status_of(service).state, self.trouble(service)) {
             _ if self.catalog.maintained.contains(&service.group) => {
                 format!("{} is in maintenance on {}", service.name, nodes.join(", "))
             }
-            (ServiceState::Done, _) => format!("{0} is done; 'pulsar ha start {0} --anew' runs it again", service.name),
-            (_, Some(why)) => format!("{} runs on {}\nwarning: its checkpoints fail: {why}", service.name, nodes.join(", ")),
+            (ServiceState::Done, _) => format!(
+                "{0} is done; 'pulsar ha start {0} --anew' runs it again",
+                service.name
+            ),
+            (_, Some(why)) => format!(
+                "{} runs on {}\nwarning: its checkpoints fail: {why}",
+                service.name,
+                nodes.join(", ")
+            ),
             _ => format!("{} runs on {}", service.name, nodes.join(", ")),
         };
         (service.name.index() == 0).then_some(line)
@@ -56,48 +74,89 @@ impl World {
         let is_up = if self.catalog.maintained.contains(&service.group) {
             self.state_of(service).1 == Reason::Maintained
         } else {
-            let addresses = self.live(&service.group).and_then(|record| record.progress.addresses.get(&service.name));
-            self.is_ready(&service.name) && addresses.is_none_or(|addresses| *addresses == service.spec.ip)
+            let addresses = self
+                .live(&service.group)
+                .and_then(|record| record.progress.addresses.get(&service.name));
+            self.is_ready(&service.name)
+                && addresses.is_none_or(|addresses| *addresses == service.spec.ip)
         };
-        is_up && self.expected_orders(&service.group).is_some_and(|orders| orders.keeps(&service.name))
+        is_up
+            && self
+                .expected_orders(&service.group)
+                .is_some_and(|orders| orders.keeps(&service.name))
     }
 
     /// Whether a start of a service is under way, even if an earlier one has failed.
     pub(crate) fn is_starting(&self, service: &Service) -> bool {
-        let member = self.live(&service.group).and_then(|record| record.progress.members.get(&service.name));
+        let member = self
+            .live(&service.group)
+            .and_then(|record| record.progress.members.get(&service.name));
         member.is_some_and(|member| member.state == ServiceState::Starting)
     }
 
-    /// The services that will not become ready without help. Each comes with the service that is the cause.
+    /// The services that will not become ready without help. Each comes with the service that is
+    /// the cause.
     fn hopeless(&self) -> BTreeMap<&Name, &Service> {
         let mut found: BTreeMap<&Name, &Service> = BTreeMap::new();
-        for service in self.catalog.services.iter().filter(|service| !self.is_ready(&service.name)) {
+        for service in self
+            .catalog
+            .services
+            .iter()
+            .filter(|service| !self.is_ready(&service.name))
+        {
             let (group, failed) = (&service.group, self.history(&service.group));
-            let before: Vec<&Name> =
-                self.catalog.services_in(group).map(|other| &other.name).take_while(|name| **name != service.name).collect();
+            let before: Vec<&Name> = self
+                .catalog
+                .services_in(group)
+                .map(|other| &other.name)
+                .take_while(|name| **name != service.name)
+                .collect();
             // A follower stays with the program before it.
-            let leader =
-                self.first_follower(group).filter(|at| *at <= before.len()).and_then(|at| self.catalog.get(before[at - 1]));
+            let leader = self
+                .first_follower(group)
+                .filter(|at| *at <= before.len())
+                .and_then(|at| self.catalog.get(before[at - 1]));
             let is_able = |node: &&NodeId| match leader.filter(|leader| self.has_arrived(leader)) {
                 Some(_) if self.holder(group) != Some(**node) => false,
-                Some(_) => self.reach(**node, group, |effect| effect <= Effect::NoGroup) > before.len(),
+                Some(_) => {
+                    self.reach(**node, group, |effect| effect <= Effect::NoGroup) > before.len()
+                }
                 None => self.fit(**node, group) > before.len(),
             };
             let mut able = self.offers.keys().filter(is_able).peekable();
-            let is_culprit = failed.failures.last.as_ref().is_none_or(|(name, _)| *name == service.name);
-            let stays = self
-                .live(group)
-                .filter(|record| record.progress.basis == self.catalog.basis(group) && record.progress.failures.count > 1);
-            let has_failed = |node: &NodeId| failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node);
-            let is_lost = able.peek().is_none() || is_culprit && able.all(has_failed) || self.stray_node(service).is_some();
-            // A shim needs longer for its first checkpoint than a command waits for a service that has failed everywhere.
+            let is_culprit = failed
+                .failures
+                .last
+                .as_ref()
+                .is_none_or(|(name, _)| *name == service.name);
+            let stays = self.live(group).filter(|record| {
+                record.progress.basis == self.catalog.basis(group)
+                    && record.progress.failures.count > 1
+            });
+            let has_failed = |node: &NodeId| {
+                failed.nodes.contains(node) || stays.and_then(|record| record.node()) == Some(*node)
+            };
+            let is_lost = able.peek().is_none()
+                || is_culprit && able.all(has_failed)
+                || self.stray_node(service).is_some();
+            // A shim needs longer for its first checkpoint than a command waits for a service that
+            // has failed everywhere.
             let is_trying = service.spec.is_kept() && self.is_starting(service);
             let may_change = is_trying || self.awaits_trial(service);
             // The status keeps the last failure during a restore, which may well succeed.
-            let is_stuck = self.status_of(service).state == ServiceState::Stuck && !self.may_renew(service) && !is_trying;
+            let is_stuck = self.status_of(service).state == ServiceState::Stuck
+                && !self.may_renew(service)
+                && !is_trying;
             let is_own = is_lost && !may_change || is_stuck;
-            let inherited = before.into_iter().chain(&service.spec.after).find_map(|name| found.get(name).copied());
-            found.extend(inherited.or(is_own.then_some(service)).map(|cause| (&service.name, cause)));
+            let inherited = before
+                .into_iter()
+                .chain(&service.spec.after)
+                .find_map(|name| found.get(name).copied());
+            found.extend(
+                inherited
+                    .or(is_own.then_some(service))
+                    .map(|cause| (&service.name, cause)),
+            );
         }
         found
     }
@@ -111,13 +170,20 @@ pub(crate) struct Pace<'a> {
 
 impl<'a> Pace<'a> {
     pub(crate) fn new(answers: &'a Answers) -> Pace<'a> {
-        Pace { answers, told: Instant::now() }
+        Pace {
+            answers,
+            told: Instant::now(),
+        }
     }
 
     pub(crate) async fn wait(&mut self, text: impl FnOnce() -> String, done: usize, total: usize) {
         if self.told.elapsed() >= PROGRESS {
             self.told = Instant::now();
-            let _ = self.answers.try_send(Answer::Progress { text: text(), done: done as u64, total: total as u64 });
+            let _ = self.answers.try_send(Answer::Progress {
+                text: text(),
+                done: done as u64,
+                total: total as u64,
+            });
         }
         sleep(LOOK).await;
     }
@@ -130,85 +196,182 @@ impl Services {
         let (mut most, mut advanced, mut hoped) = (0, Instant::now(), Instant::now());
         loop {
             let world = self.look().await?;
-            let services = names.iter().map(|name| find(&world.catalog, name)).collect::<Outcome<Vec<_>>>()?;
-            let awaited: Vec<&Service> = services.iter().copied().filter(|service| !world.has_arrived(service)).collect();
+            let services = names
+                .iter()
+                .map(|name| find(&world.catalog, name))
+                .collect::<Outcome<Vec<_>>>()?;
+            let awaited: Vec<&Service> = services
+                .iter()
+                .copied()
+                .filter(|service| !world.has_arrived(service))
+                .collect();
             let Some(&first) = awaited.first() else {
-                return Ok(Vec::from_iter(services.iter().filter_map(|service| world.whereabouts(service))).join("\n"));
+                return Ok(Vec::from_iter(
+                    services
+                        .iter()
+                        .filter_map(|service| world.whereabouts(service)),
+                )
+                .join("\n"));
             };
             let all = &world.catalog.services;
-            let ready = all.iter().filter(|service| world.has_arrived(service)).count();
+            let ready = all
+                .iter()
+                .filter(|service| world.has_arrived(service))
+                .count();
             if ready > most {
                 (most, advanced) = (ready, Instant::now());
             }
             let hopeless = world.hopeless();
-            let lost = awaited.iter().find_map(|service| Some((*service, *hopeless.get(&service.name)?)));
+            let lost = awaited
+                .iter()
+                .find_map(|service| Some((*service, *hopeless.get(&service.name)?)));
             if lost.is_none() {
                 hoped = Instant::now();
             }
-            let unready = all.iter().filter(|service| !service.is_stopped && !world.has_arrived(service));
-            let limit = unready.map(|service| service.spec.stop_time() + service.spec.start_time()).max().unwrap_or_default();
+            let unready = all
+                .iter()
+                .filter(|service| !service.is_stopped && !world.has_arrived(service));
+            let limit = unready
+                .map(|service| service.spec.stop_time() + service.spec.start_time())
+                .max()
+                .unwrap_or_default();
             if hoped.elapsed() >= HOPELESS || advanced.elapsed() >= limit + SLACK {
                 let (service, cause) = lost.unwrap_or((first, first));
                 return Err(self.explain(&world, service, cause).await);
             }
-            pace.wait(|| format!("{} {}", first.name, world.status_of(first).reason), names.len() - awaited.len(), names.len())
-                .await;
+            pace.wait(
+                || format!("{} {}", first.name, world.status_of(first).reason),
+                names.len() - awaited.len(),
+                names.len(),
+            )
+            .await;
         }
     }
 
     /// Says why a service is not ready, with the last lines of the service that is the cause.
     async fn explain(&self, world: &World, service: &Service, cause: &Service) -> Failure {
         let (name, status) = (&cause.name, world.status_of(cause));
-        let waits =
-            if *name == service.name { String::new() } else { format!("service {} waits for {name}, and ", service.name) };
+        let waits = if *name == service.name {
+            String::new()
+        } else {
+            format!("service {} waits for {name}, and ", service.name)
+        };
         if cause.is_stopped {
-            return Failure::new(format!("{waits}service {name} is stopped; run 'pulsar ha start {name}'"));
+            return Failure::new(format!(
+                "{waits}service {name} is stopped; run 'pulsar ha start {name}'"
+            ));
         }
         let mut lines = vec![format!("{waits}{} {}", cause.title(), status.reason)];
         // The first member's output speaks for a troupe.
-        let name = &if cause.kind() == GroupKind::Leader { name.part(1) } else { name.clone() };
+        let name = &if cause.kind() == GroupKind::Leader {
+            name.part(1)
+        } else {
+            name.clone()
+        };
         let speaker = world.catalog.get(name).unwrap_or(cause);
-        let (group, has_output) = (&speaker.group, !speaker.is_builtin() && world.status_of(speaker).starts > 0);
-        if let Some(node) = world.records.get(group).and_then(|record| record.node()).filter(|_| has_output) {
-            let last = self.excerpt(node, name, Part::Last(LINES)).await.unwrap_or_default().since_start(name);
-            lines.extend((!last.is_empty()).then(|| format!("its last lines on {}:", node_name(&world.config, node))));
+        let (group, has_output) = (
+            &speaker.group,
+            !speaker.is_builtin() && world.status_of(speaker).starts > 0,
+        );
+        if let Some(node) = world
+            .records
+            .get(group)
+            .and_then(|record| record.node())
+            .filter(|_| has_output)
+        {
+            let last = self
+                .excerpt(node, name, Part::Last(LINES))
+                .await
+                .unwrap_or_default()
+                .since_start(name);
+            lines.extend(
+                (!last.is_empty())
+                    .then(|| format!("its last lines on {}:", node_name(&world.config, node))),
+            );
             lines.extend(last.iter().map(|line| format!("  {line}")));
         }
         lines.push(match cause.spec.kind() {
             Kind::Service if status.checkpoint_at.is_some() => {
-                format!("{KEEPS_TRYING} its checkpoint; 'pulsar ha start {name} --anew' gives that up")
+                format!(
+                    "{KEEPS_TRYING} its checkpoint; 'pulsar ha start {name} --anew' gives that up"
+                )
             }
-            Kind::Service => format!("{KEEPS_TRYING}; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"),
-            kind => format!("{KEEPS_TRYING}; '{} remove {} --yes' ends that", kind.command(), name.whole()),
+            Kind::Service => format!(
+                "{KEEPS_TRYING}; 'pulsar ha stop {name}' or 'pulsar ha remove {name}' ends that"
+            ),
+            kind => format!(
+                "{KEEPS_TRYING}; '{} remove {} --yes' ends that",
+                kind.command(),
+                name.whole()
+            ),
         });
         Failure::new(lines.join("\n"))
     }
 
     /// Waits until these services of a durable catalog have ended.
-    pub(crate) async fn until_down(&self, catalog: &Catalog, names: &BTreeSet<Name>, answers: &Answers) -> Outcome<()> {
+    pub(crate) async fn until_down(
+        &self,
+        catalog: &Catalog,
+        names: &BTreeSet<Name>,
+        answers: &Answers,
+    ) -> Outcome<()> {
         let (mut pace, began) = (Pace::new(answers), Instant::now());
-        let services: Vec<&Service> = catalog.services.iter().filter(|service| names.contains(&service.name)).collect();
-        let beside = catalog.services.iter().filter(|other| services.iter().any(|service| service.group == other.group));
-        let limit = beside.map(|service| service.spec.stop_time()).sum::<Duration>() + SLACK;
+        let services: Vec<&Service> = catalog
+            .services
+            .iter()
+            .filter(|service| names.contains(&service.name))
+            .collect();
+        let beside = catalog
+            .services
+            .iter()
+            .filter(|other| services.iter().any(|service| service.group == other.group));
+        let limit = beside
+            .map(|service| service.spec.stop_time())
+            .sum::<Duration>()
+            + SLACK;
         let mut free_since = BTreeMap::new();
         loop {
             let world = self.look().await?;
             let mut is_down = |service: &&Service| {
-                let Some(record) = world.records.get(&service.group) else { return true };
+                let Some(record) = world.records.get(&service.group) else {
+                    return true;
+                };
                 if world.holder(&service.group).is_none() {
                     // An owner that is dead may still have a service lease.
-                    let since = *free_since.entry((service.group.clone(), record.term)).or_insert_with(Instant::now);
-                    return record.mark == Mark::Released || since.elapsed() >= record.mark.delay(&self.timing);
+                    let since = *free_since
+                        .entry((service.group.clone(), record.term))
+                        .or_insert_with(Instant::now);
+                    return record.mark == Mark::Released
+                        || since.elapsed() >= record.mark.delay(&self.timing);
                 }
-                world.live(&service.group).map(|record| &record.progress).is_some_and(|progress| {
-                    progress.edition >= catalog.edition
-                        && progress.members.get(&service.name).is_none_or(|member| member.runs.is_none())
-                })
+                world
+                    .live(&service.group)
+                    .map(|record| &record.progress)
+                    .is_some_and(|progress| {
+                        progress.edition >= catalog.edition
+                            && progress
+                                .members
+                                .get(&service.name)
+                                .is_none_or(|member| member.runs.is_none())
+                    })
             };
-            let awaited: Vec<&Service> = services.iter().copied().filter(|service| !is_down(service)).collect();
-            let Some(first) = awaited.first() else { return Ok(()) };
-            if world.catalog.active(&first.group).any(|service| service.name == first.name) {
-                return Err(Failure::new(format!("another command has started service {} again", first.name)));
+            let awaited: Vec<&Service> = services
+                .iter()
+                .copied()
+                .filter(|service| !is_down(service))
+                .collect();
+            let Some(first) = awaited.first() else {
+                return Ok(());
+            };
+            if world
+                .catalog
+                .active(&first.group)
+                .any(|service| service.name == first.name)
+            {
+                return Err(Failure::new(format!(
+                    "another command has started service {} again",
+                    first.name
+                )));
             }
             if began.elapsed() >= limit {
                 let status = world.status_of(first);
@@ -218,7 +381,12 @@ impl Services {
                     first.name, status.reason
                 )));
             }
-            pace.wait(|| format!("{} is stopping", first.name), services.len() - awaited.len(), services.len()).await;
+            pace.wait(
+                || format!("{} is stopping", first.name),
+                services.len() - awaited.len(),
+                services.len(),
+            )
+            .await;
         }
     }
 }

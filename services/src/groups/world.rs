@@ -1,4 +1,5 @@
-//! The state of all resource groups, as one node has read it: the catalog, each node's offer, and each group's record.
+//! The state of all resource groups, as one node has read it: the catalog, each node's offer, and
+//! each group's record.
 
 use super::catalog::{Catalog, Edition, Service, Term};
 use super::handover::Mark;
@@ -16,7 +17,8 @@ use std::sync::Arc;
 
 pub(crate) const CATALOG: &str = "catalog";
 
-/// Says what a node can run. It ends with the node's incarnation, because the next daemon may have other settings.
+/// Says what a node can run. It ends with the node's incarnation, because the next daemon may have
+/// other settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Offer {
     pub life: Incarnation,
@@ -45,12 +47,13 @@ pub(crate) struct History {
     /// The number of terms that have ended so.
     pub terms: u32,
     pub failures: Failures,
-    /// The nodes that have given up before the first service was ready. Time alone does not clear such a failure.
+    /// The nodes that have given up before the first service was ready. Time alone does not clear
+    /// such a failure.
     pub failed_starts: Vec<NodeId>,
 }
 
-/// The state of a resource group, as its newest owner has stored it. It outlives the group, so that the terms of a name only
-/// rise.
+/// The state of a resource group, as its newest owner has stored it. It outlives the group, so that
+/// the terms of a name only rise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Record {
@@ -100,7 +103,10 @@ impl Record {
             let all = history.failures.late.entry(name.clone()).or_default();
             *all = all.saturating_add(*count);
         }
-        if let Some(node) = self.node().filter(|_| self.progress.has_given_up && !self.progress.is_leaving) {
+        if let Some(node) = self
+            .node()
+            .filter(|_| self.progress.has_given_up && !self.progress.is_leaving)
+        {
             history.nodes.retain(|other| *other != node);
             history.nodes.push(node);
             history.terms = history.terms.saturating_add(1);
@@ -120,35 +126,60 @@ impl Record {
 
     /// The late starts that count for this basis, without those of the newest term.
     pub(crate) fn late_before(&self, basis: Edition) -> BTreeMap<Name, u32> {
-        if basis == self.progress.basis { self.history.failures.late.clone() } else { BTreeMap::new() }
+        if basis == self.progress.basis {
+            self.history.failures.late.clone()
+        } else {
+            BTreeMap::new()
+        }
     }
 
     /// Leaves out the starts of a removed service that had the same name.
     pub(crate) fn starts(&self, service: &Service) -> u64 {
-        let earlier = self.starts.get(&service.name).filter(|_| service.added <= self.began);
-        let own = self.progress.members.get(&service.name).filter(|_| service.added <= self.began.max(self.progress.edition));
+        let earlier = self
+            .starts
+            .get(&service.name)
+            .filter(|_| service.added <= self.began);
+        let own = self
+            .progress
+            .members
+            .get(&service.name)
+            .filter(|_| service.added <= self.began.max(self.progress.edition));
         earlier.unwrap_or(&0) + own.map_or(0, |member| member.starts)
     }
 
     pub(crate) fn checkpoint(&self, service: &Service) -> Option<&Inside> {
-        self.checkpoints.get(&service.name).filter(|inside| inside.born == service.born)
+        self.checkpoints
+            .get(&service.name)
+            .filter(|inside| inside.born == service.born)
     }
 
     /// The first record of the next term.
-    pub(crate) fn succeed(&self, owner: (NodeId, Incarnation), catalog: &Catalog, group: &Name) -> Record {
+    pub(crate) fn succeed(
+        &self,
+        owner: (NodeId, Incarnation),
+        catalog: &Catalog,
+        group: &Name,
+    ) -> Record {
         let (term, basis) = (self.term.next(), catalog.basis(group));
         Record {
             owner: Some(owner),
             term,
             mark: Mark::Held,
-            progress: Progress { term, basis, ..Progress::default() },
+            progress: Progress {
+                term,
+                basis,
+                ..Progress::default()
+            },
             users: catalog
                 .services_in(group)
                 .filter_map(|own| Some((own.name.clone(), self.users.get(&own.name)?.clone())))
                 .collect(),
             history: self.history(basis),
             began: catalog.edition,
-            starts: catalog.services_in(group).map(|service| (service.name.clone(), self.starts(service))).collect(),
+            starts: catalog
+                .services_in(group)
+                .map(|service| (service.name.clone(), self.starts(service)))
+                .collect(),
             checkpoints: catalog
                 .services_in(group)
                 .filter_map(|own| Some((own.name.clone(), self.checkpoint(own)?.clone())))
@@ -160,19 +191,34 @@ impl Record {
     /// Adds the supervisor's newest report.
     pub(crate) fn update(&mut self, progress: Progress) {
         // If the start works on a node where it has failed, the cause was probably common to all.
-        if progress.has_served && self.node().is_some_and(|node| self.history.failed_starts.contains(&node)) {
+        if progress.has_served
+            && self
+                .node()
+                .is_some_and(|node| self.history.failed_starts.contains(&node))
+        {
             self.history.failed_starts.clear();
         }
         if progress.basis != self.progress.basis {
             self.history = History::default();
         } else if progress.is_steady {
-            self.history = History { failed_starts: std::mem::take(&mut self.history.failed_starts), ..History::default() };
+            self.history = History {
+                failed_starts: std::mem::take(&mut self.history.failed_starts),
+                ..History::default()
+            };
         }
-        let shims = progress.members.iter().filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
-        self.checkpoints.extend(shims.filter(|(_, inside)| inside.checkpoint_at.is_some()));
+        let shims = progress
+            .members
+            .iter()
+            .filter_map(|(name, member)| Some((name.clone(), member.inside.clone()?)));
+        self.checkpoints
+            .extend(shims.filter(|(_, inside)| inside.checkpoint_at.is_some()));
         self.progress = progress;
         self.users.append(&mut self.progress.users);
-        self.progress.members.values_mut().filter_map(|member| member.inside.as_mut()).for_each(|inside| inside.libraries = None);
+        self.progress
+            .members
+            .values_mut()
+            .filter_map(|member| member.inside.as_mut())
+            .for_each(|inside| inside.libraries = None);
     }
 }
 
@@ -190,7 +236,10 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) async fn load(node: &Node) -> Outcome<World> {
-        let mut world = World { config: node.config(), ..World::default() };
+        let mut world = World {
+            config: node.config(),
+            ..World::default()
+        };
         if !store::exists(&world.config) {
             return Ok(world);
         }
@@ -198,11 +247,20 @@ impl World {
         world.catalog = store.get(CATALOG).await?.unwrap_or_default();
         // That may have waited for an epoch.
         world.config = node.config();
-        let is_alive =
-            |(id, life): (NodeId, Incarnation)| world.config.nodes.get(&id).is_some_and(|n| n.up && n.incarnation == life);
+        let is_alive = |(id, life): (NodeId, Incarnation)| {
+            world
+                .config
+                .nodes
+                .get(&id)
+                .is_some_and(|n| n.up && n.incarnation == life)
+        };
         for id in world.config.up() {
             let offer: Option<Offer> = store.get(&Offer::key(id)).await?;
-            world.offers.extend(offer.filter(|offer| is_alive((id, offer.life))).map(|offer| (id, offer)));
+            world.offers.extend(
+                offer
+                    .filter(|offer| is_alive((id, offer.life)))
+                    .map(|offer| (id, offer)),
+            );
         }
         for group in world.catalog.groups() {
             let record: Record = store.get(&Record::key(group)).await?.unwrap_or_default();
@@ -212,7 +270,9 @@ impl World {
                 // The lock may have outlived a restart, or have a new holder who still waits.
                 _ => Lock::of(group).holder(node).await?,
             };
-            world.holders.extend(holder.map(|holder| (group.clone(), holder)));
+            world
+                .holders
+                .extend(holder.map(|holder| (group.clone(), holder)));
             world.records.insert(group.clone(), record);
         }
         Ok(world)
@@ -226,12 +286,17 @@ impl World {
     pub(crate) fn live(&self, group: &Name) -> Option<&Record> {
         self.records
             .get(group)
-            .filter(|record| self.holders.get(group).copied() == record.node().map(|node| (node, record.term)))
+            .filter(|record| {
+                self.holders.get(group).copied() == record.node().map(|node| (node, record.term))
+            })
             .filter(|record| record.mark != Mark::Released)
     }
 
     pub(crate) fn history(&self, group: &Name) -> History {
-        self.records.get(group).map(|record| record.history(self.catalog.basis(group))).unwrap_or_default()
+        self.records
+            .get(group)
+            .map(|record| record.history(self.catalog.basis(group)))
+            .unwrap_or_default()
     }
 
     /// Whether a service runs its newest edition, and has passed a check.
@@ -239,7 +304,10 @@ impl World {
         let is_ready = || {
             let service = self.catalog.get(name)?;
             let member = self.live(&service.group)?.progress.members.get(name)?;
-            Some(matches!(member.state, ServiceState::Running | ServiceState::Done) && member.runs == Some(service.edition))
+            Some(
+                matches!(member.state, ServiceState::Running | ServiceState::Done)
+                    && member.runs == Some(service.edition),
+            )
         };
         is_ready().unwrap_or(false)
     }
@@ -256,10 +324,17 @@ mod tests {
         let listen_address = |kind| serde_json::json!([{ "name": "a", "born": 1, "address": "[::1]:1", "kind": kind }, null]);
         let survey = serde_json::json!({ "units": { "a": "later", "b": "active" }, "criu": { "later": 1 }, "edition": 7 });
         let means = serde_json::json!({ "allowed": ["root"], "survey": survey, "doors": [listen_address("later"), listen_address("troupe")] });
-        let Offer { means, .. } =
-            serde_json::from_value(serde_json::json!({ "life": 1, "is_closing": false, "means": means })).unwrap();
+        let Offer { means, .. } = serde_json::from_value(
+            serde_json::json!({ "life": 1, "is_closing": false, "means": means }),
+        )
+        .unwrap();
         assert_eq!(
-            (means.allowed.len(), means.listen_addresses.len(), means.survey.units.len(), means.survey.edition),
+            (
+                means.allowed.len(),
+                means.listen_addresses.len(),
+                means.survey.units.len(),
+                means.survey.edition
+            ),
             (1, 1, 1, Edition(7))
         );
 
@@ -268,21 +343,42 @@ mod tests {
         let record = serde_json::json!({
             "term": 3, "mark": "later", "progress": { "members": { "a": member } }, "checkpoints": { "a": inside }, "later": 1,
         });
-        let (record, catalog): (Record, _) = (serde_json::from_value(record).unwrap(), catalog("a").unwrap());
+        let (record, catalog): (Record, _) = (
+            serde_json::from_value(record).unwrap(),
+            catalog("a").unwrap(),
+        );
         assert!(record.mark == Mark::Restarting && !record.progress.is_idle());
-        let next = record.succeed((NodeId(1), Incarnation(1)), &catalog, &catalog.services[0].name);
-        assert_eq!((next.term, next.checkpoint(&catalog.services[0]).unwrap().checkpoint_at), (Term(4), Some(9)));
+        let next = record.succeed(
+            (NodeId(1), Incarnation(1)),
+            &catalog,
+            &catalog.services[0].name,
+        );
+        assert_eq!(
+            (
+                next.term,
+                next.checkpoint(&catalog.services[0]).unwrap().checkpoint_at
+            ),
+            (Term(4), Some(9))
+        );
         assert_eq!(serde_json::to_value(next).unwrap()["later"], 1);
     }
 
     #[test]
     fn a_new_service_counts_its_own_starts() {
         let mut catalog = catalog("a").unwrap();
-        let (old, owner) = (catalog.services[0].clone(), (NodeId(1), Incarnation::default()));
+        let (old, owner) = (
+            catalog.services[0].clone(),
+            (NodeId(1), Incarnation::default()),
+        );
         let term = |before: &Record, catalog: &Catalog| {
             let mut record = before.succeed(owner, catalog, &old.name);
-            let member =
-                Condition { state: ServiceState::Running, reason: Default::default(), runs: None, starts: 2, inside: None };
+            let member = Condition {
+                state: ServiceState::Running,
+                reason: Default::default(),
+                runs: None,
+                starts: 2,
+                inside: None,
+            };
             record.progress.members.insert(old.name.clone(), member);
             record
         };
@@ -290,6 +386,9 @@ mod tests {
         assert_eq!(last.starts(&old), 4);
         (catalog.edition, catalog.services) = (Edition(2), Vec::new());
         catalog.set(&old.name, &old.spec, None).unwrap();
-        assert_eq!([&last, &term(&last, &catalog)].map(|record| record.starts(&catalog.services[0])), [0, 2]);
+        assert_eq!(
+            [&last, &term(&last, &catalog)].map(|record| record.starts(&catalog.services[0])),
+            [0, 2]
+        );
     }
 }

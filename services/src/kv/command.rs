@@ -26,7 +26,9 @@ impl Services {
                 total: parts.len() as u64,
             });
             let key = part.data_key();
-            let read = async || super::load(&mut Files::open(&store, &key).await?.read().await?, part).await;
+            let read = async || {
+                super::load(&mut Files::open(&store, &key).await?.read().await?, part).await
+            };
             let mut loaded = read().await;
             for _ in 1..ATTEMPTS {
                 if loaded.is_err() {
@@ -38,7 +40,10 @@ impl Services {
             while let Some(command) = commands.next() {
                 piece.extend_from_slice(&command);
                 if piece.len() >= PIECE_BYTES || commands.peek().is_none() {
-                    answers.send(Answer::output(&std::mem::take(&mut piece))).await.context(|| "the client has left".into())?;
+                    answers
+                        .send(Answer::output(&std::mem::take(&mut piece)))
+                        .await
+                        .context(|| "the client has left".into())?;
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! The stores of `pulsar kv`, as the sessions on any node reach them. Each partition is a resource group, whose owner runs it in
-//! its daemon (`owner`).
+//! The stores of `pulsar kv`, as the sessions on any node reach them. Each partition is a resource
+//! group, whose owner runs it in its daemon (`owner`).
 
 mod command;
 mod owner;
@@ -20,13 +20,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A session ends after it has waited this long for an owner.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The memory that each session may take for commands and replies, and the further memory that all sessions of a node share.
+/// The memory that each session may take for commands and replies, and the further memory that all
+/// sessions of a node share.
 const SESSION_BYTES: (usize, usize) = (64 << 10, 512 << 20);
 
 impl Service {
     fn settings(&self) -> Option<Settings> {
         let (store, password) = (self.spec.store.as_ref()?, self.spec.password.clone());
-        Some(Settings { name: self.name.to_string(), partitions: store.partitions, bytes_max: store.max_memory, password })
+        Some(Settings {
+            name: self.name.to_string(),
+            partitions: store.partitions,
+            bytes_max: store.max_memory,
+            password,
+        })
     }
 }
 
@@ -43,8 +49,13 @@ struct Gateway<'a> {
 impl Owners for Gateway<'_> {
     fn settings(&self) -> Arc<Settings> {
         let (world, mut known) = (self.services.world.borrow(), self.settings.lock());
-        if let Some(catalog) = world.as_ref().map(|world| &world.catalog).filter(|catalog| catalog.edition != known.0)
-            && let Some(settings) = catalog.behind(self.listen_address).and_then(Service::settings)
+        if let Some(catalog) = world
+            .as_ref()
+            .map(|world| &world.catalog)
+            .filter(|catalog| catalog.edition != known.0)
+            && let Some(settings) = catalog
+                .behind(self.listen_address)
+                .and_then(Service::settings)
         {
             *known = (catalog.edition, Arc::new(settings));
         }
@@ -56,13 +67,26 @@ impl Owners for Gateway<'_> {
     }
 
     async fn call(&self, partition: u16, request: Request) -> Option<Vec<Reply>> {
-        let (group, body): (Name, _) = (self.listen_address.name.part(partition), postcard::to_stdvec(&request).ok()?);
+        let (group, body): (Name, _) = (
+            self.listen_address.name.part(partition),
+            postcard::to_stdvec(&request).ok()?,
+        );
         drop(request);
-        postcard::from_bytes(&self.services.calls.call(&group, self.listen_address.born, body.into(), PATIENCE).await?).ok()
+        postcard::from_bytes(
+            &self
+                .services
+                .calls
+                .call(&group, self.listen_address.born, body.into(), PATIENCE)
+                .await?,
+        )
+        .ok()
     }
 
     fn can_hold(&self, bytes: usize) -> bool {
-        let (new, all) = (bytes.saturating_sub(SESSION_BYTES.0), &self.services.session_bytes);
+        let (new, all) = (
+            bytes.saturating_sub(SESSION_BYTES.0),
+            &self.services.session_bytes,
+        );
         let old = self.shared_bytes.swap(new, Ordering::Relaxed);
         if new < old {
             all.fetch_sub(old - new, Ordering::Relaxed);
@@ -87,10 +111,21 @@ impl Services {
         pause: impl Future<Output = ()>,
     ) -> Ending {
         let world = self.world.borrow().clone();
-        let settings =
-            world.and_then(|world| Some((world.catalog.edition, Arc::new(world.catalog.behind(listen_address)?.settings()?))));
-        let Some(settings) = settings else { return Ending::Closed };
-        let gateway = Gateway { services: self, listen_address, settings: settings.into(), shared_bytes: AtomicUsize::new(0) };
+        let settings = world.and_then(|world| {
+            Some((
+                world.catalog.edition,
+                Arc::new(world.catalog.behind(listen_address)?.settings()?),
+            ))
+        });
+        let Some(settings) = settings else {
+            return Ending::Closed;
+        };
+        let gateway = Gateway {
+            services: self,
+            listen_address,
+            settings: settings.into(),
+            shared_bytes: AtomicUsize::new(0),
+        };
         session.serve(stream, &gateway, pause).await
     }
 }

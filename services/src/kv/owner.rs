@@ -1,9 +1,9 @@
-//! One term of a partition on its owner. Each batch carries out the calls that have arrived, logs their effects as one record,
-//! and then answers them.
+//! One term of a partition on its owner. Each batch carries out the calls that have arrived, logs
+//! their effects as one record, and then answers them.
 //!
 //! Invariants:
-//! - A batch begins while the node has its lease and the resource group. So no other owner has changed what the batch's calls
-//!   read.
+//! - A batch begins while the node has its lease and the resource group. So no other owner has
+//!   changed what the batch's calls read.
 //! - No answer leaves before its batch's record is durable.
 //! - Only a batch that has space in the journal changes the table.
 
@@ -28,23 +28,27 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The longest pause between two batches.
 const TICK: Duration = Duration::from_millis(500);
-/// A batch begins no further call after this time, this number of calls, or calls and answers of this size.
+/// A batch begins no further call after this time, this number of calls, or calls and answers of
+/// this size.
 const BATCH: (Duration, usize, usize) = (Duration::from_millis(20), 1024, 4 << 20);
-/// After a flush for at least this many calls, the owner waits this long for their clients' next ones. Busy clients would otherwise
-/// form two groups, and each would wait for the other one's flush too.
+/// After a flush for at least this many calls, the owner waits this long for their clients' next
+/// ones. Busy clients would otherwise form two groups, and each would wait for the other one's
+/// flush too.
 const GATHER: (usize, Duration) = (8, Duration::from_millis(1));
 /// The space in the journal that only removals may use.
 const SPARE_BYTES: u64 = 2 << 20;
-/// The space in the volume that is not in use. So a store whose log has filled the pool can still shorten it after `FLUSHALL`.
+/// The space in the volume that is not in use. So a store whose log has filled the pool can still
+/// shorten it after `FLUSHALL`.
 const NEXT_BYTES: u64 = 512 << 10;
 /// The space that a record needs beside twice the size of its calls.
 const SLACK_BYTES: u64 = 64 << 10;
 /// The pause before the owner asks a full pool again.
 const RETRY: Duration = Duration::from_secs(2);
-/// The same after a compaction has failed, unless the data has shrunk. Each attempt takes the last space from other programs for
-/// a moment.
+/// The same after a compaction has failed, unless the data has shrunk. Each attempt takes the last
+/// space from other programs for a moment.
 const COMPACT_AGAIN: Duration = Duration::from_secs(60);
-/// The owner writes a new volume when the journal has twice the size of its data, and this much more.
+/// The owner writes a new volume when the journal has twice the size of its data, and this much
+/// more.
 const GARBAGE_BYTES: u64 = 8 << 20;
 /// The size of the records of a snapshot.
 const SNAPSHOT_RECORD_BYTES: usize = 1 << 20;
@@ -61,19 +65,30 @@ enum Entry {
 
 impl Entry {
     fn put(&self, record: &mut Vec<u8>) {
-        *record = postcard::to_extend(self, std::mem::take(record)).expect("a vector takes any value");
+        *record =
+            postcard::to_extend(self, std::mem::take(record)).expect("a vector takes any value");
     }
 }
 
 /// Replays a partition's journal.
-pub(crate) async fn load(reader: &mut Reader<'_>, service: &Service) -> Outcome<(Partition, Memory)> {
+pub(crate) async fn load(
+    reader: &mut Reader<'_>,
+    service: &Service,
+) -> Outcome<(Partition, Memory)> {
     let count = service.spec.parts();
-    let (mut partition, mut memory) = (Partition::new(Share { index: service.name.index(), count }), Memory::default());
+    let (mut partition, mut memory) = (
+        Partition::new(Share {
+            index: service.name.index(),
+            count,
+        }),
+        Memory::default(),
+    );
     while let Some(record) = reader.next().await? {
         let mut rest = &record[..];
         while !rest.is_empty() {
             let entry;
-            (entry, rest) = postcard::take_from_bytes(rest).context(|| "a newer version has written its log".into())?;
+            (entry, rest) = postcard::take_from_bytes(rest)
+                .context(|| "a newer version has written its log".into())?;
             match entry {
                 Entry::Effect(effect) => partition.replay(effect),
                 Entry::Answer(ticket, answer) => memory.remember(ticket, answer),
@@ -117,7 +132,8 @@ struct Owner<'a> {
     /// The partition's time at a moment of this term.
     clock: (Millis, Instant),
     backlog: VecDeque<Incoming>,
-    /// The calls whose nodes take no further answers now, by their numbers. So a repeated one counts once.
+    /// The calls whose nodes take no further answers now, by their numbers. So a repeated one
+    /// counts once.
     deferred: BTreeMap<NodeId, BTreeMap<u64, Incoming>>,
     waiters: Vec<Waiter>,
     upkeep: Upkeep,
@@ -132,11 +148,18 @@ struct Owner<'a> {
 pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let services = home.services;
     let mut inbox = services.calls.open(&home.service.name, home.term);
-    let (store, key) = (Store::wait_for(&services.node, &home.service).await?, home.service.data_key());
+    let (store, key) = (
+        Store::wait_for(&services.node, &home.service).await?,
+        home.service.data_key(),
+    );
     let mut reader = Files::open(&store, &key).await?.read().await?;
     let (partition, memory) = load(&mut reader, &home.service).await?;
     let journal = reader.into_journal(home.is_held, home.seed()).await?;
-    let ((jobs, mut todo), (done, mut results), writer) = (mpsc::unbounded_channel(), mpsc::unbounded_channel(), journal.writer);
+    let ((jobs, mut todo), (done, mut results), writer) = (
+        mpsc::unbounded_channel(),
+        mpsc::unbounded_channel(),
+        journal.writer,
+    );
     let _ = jobs.send(BackgroundJob::Reserve(journal.draft()));
     let mut owner = Owner {
         home,
@@ -159,8 +182,16 @@ pub(crate) async fn own(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
             if flushed >= GATHER.0 {
                 owner.gather(&mut inbox, flushed).await;
             }
-            let pause = if owner.deferred.is_empty() { TICK } else { SPACE_AGAIN };
-            let next = owner.waiters.iter().map(|waiter| waiter.until).fold(Instant::now() + pause, Instant::min);
+            let pause = if owner.deferred.is_empty() {
+                TICK
+            } else {
+                SPACE_AGAIN
+            };
+            let next = owner
+                .waiters
+                .iter()
+                .map(|waiter| waiter.until)
+                .fold(Instant::now() + pause, Instant::min);
             let mut calls = Vec::new();
             tokio::select! {
                 biased;
@@ -213,7 +244,10 @@ async fn do_job(writer: Writer<'_>, job: BackgroundJob) -> Outcome<Volume> {
 impl Owner<'_> {
     /// Waits briefly for this many calls beyond those that have arrived.
     async fn gather(&mut self, inbox: &mut mpsc::UnboundedReceiver<Incoming>, count: usize) {
-        let (wanted, until) = ((self.backlog.len() + inbox.len() + count).min(BATCH.1), Instant::now() + GATHER.1);
+        let (wanted, until) = (
+            (self.backlog.len() + inbox.len() + count).min(BATCH.1),
+            Instant::now() + GATHER.1,
+        );
         while self.backlog.len() < wanted
             && let Ok(Some(call)) = timeout_at(until, inbox.recv()).await
         {
@@ -224,24 +258,50 @@ impl Owner<'_> {
     /// Returns the number of calls that have waited for a flush.
     async fn run_batch(&mut self) -> Outcome<usize> {
         let calls = &self.home.services.calls;
-        for (_, deferred) in self.deferred.iter_mut().filter(|(node, _)| calls.has_space(**node)) {
-            std::mem::take(deferred).into_values().rev().for_each(|call| self.backlog.push_front(call));
+        for (_, deferred) in self
+            .deferred
+            .iter_mut()
+            .filter(|(node, _)| calls.has_space(**node))
+        {
+            std::mem::take(deferred)
+                .into_values()
+                .rev()
+                .for_each(|call| self.backlog.push_front(call));
         }
         self.deferred.retain(|_, deferred| !deferred.is_empty());
-        let sizes = self.backlog.iter().scan(0, |sum, call| Some(std::mem::replace(sum, *sum + call.body.len())));
+        let sizes = self.backlog.iter().scan(0, |sum, call| {
+            Some(std::mem::replace(sum, *sum + call.body.len()))
+        });
         let count = sizes.take_while(|before| *before < BATCH.2).count();
-        self.make_space(self.backlog.iter().take(count).map(|call| call.body.len() as u64).sum()).await;
+        self.make_space(
+            self.backlog
+                .iter()
+                .take(count)
+                .map(|call| call.body.len() as u64)
+                .sum(),
+        )
+        .await;
         self.home.until_sure().await?;
-        let (began, mut answers, mut record, mut bytes) = (Instant::now(), Vec::new(), Vec::new(), 0);
-        self.partition.bytes_max = self.home.spec(|spec| spec.store.as_ref().map_or(0, StoreSpec::partition_bytes));
-        while !self.partition.advance(Millis(self.clock.0.0 + (began - self.clock.1).as_millis() as u64)) {
+        let (began, mut answers, mut record, mut bytes) =
+            (Instant::now(), Vec::new(), Vec::new(), 0);
+        self.partition.bytes_max = self
+            .home
+            .spec(|spec| spec.store.as_ref().map_or(0, StoreSpec::partition_bytes));
+        while !self.partition.advance(Millis(
+            self.clock.0.0 + (began - self.clock.1).as_millis() as u64,
+        )) {
             tokio::task::yield_now().await;
         }
         self.log_effects(&mut record);
         for _ in 0..count {
-            let Some(call) = self.backlog.pop_front() else { break };
+            let Some(call) = self.backlog.pop_front() else {
+                break;
+            };
             if !calls.has_space(call.ticket.caller.node) {
-                self.deferred.entry(call.ticket.caller.node).or_default().insert(call.ticket.number, call);
+                self.deferred
+                    .entry(call.ticket.caller.node)
+                    .or_default()
+                    .insert(call.ticket.number, call);
             } else if let Some((call, answer)) = self.perform(call, &mut record).await {
                 bytes += answer.len();
                 answers.push((call, answer));
@@ -257,20 +317,40 @@ impl Owner<'_> {
                 later.push(record);
             }
         }
-        answers.into_iter().for_each(|(call, answer)| self.home.services.calls.answer(&call, answer));
+        answers
+            .into_iter()
+            .for_each(|(call, answer)| self.home.services.calls.answer(&call, answer));
         self.wake_waiters();
         self.begin_compaction();
-        let (keys, bytes, has_space) =
-            (self.partition.keys(), self.partition.bytes(), self.partition.free_space == LogSpace::Plenty);
-        self.home.report(Figures::Store(Usage { keys, bytes, is_full: bytes >= self.partition.bytes_max, has_space }));
+        let (keys, bytes, has_space) = (
+            self.partition.keys(),
+            self.partition.bytes(),
+            self.partition.free_space == LogSpace::Plenty,
+        );
+        self.home.report(Figures::Store(Usage {
+            keys,
+            bytes,
+            is_full: bytes >= self.partition.bytes_max,
+            has_space,
+        }));
         Ok(flushed)
     }
 
     /// Reserves the space for calls of this size, and tells the partition what it may do.
     async fn make_space(&mut self, bytes: u64) {
         let needed = 2 * bytes + SLACK_BYTES;
-        if self.full_until.map_or(self.journal.free_space() < needed + SPARE_BYTES, |until| until <= Instant::now()) {
-            self.full_until = self.journal.reserve(needed + SPARE_BYTES).await.err().map(|_| Instant::now() + RETRY);
+        if self
+            .full_until
+            .map_or(self.journal.free_space() < needed + SPARE_BYTES, |until| {
+                until <= Instant::now()
+            })
+        {
+            self.full_until = self
+                .journal
+                .reserve(needed + SPARE_BYTES)
+                .await
+                .err()
+                .map(|_| Instant::now() + RETRY);
         }
         self.partition.free_space = match self.full_until {
             None => LogSpace::Plenty,
@@ -281,7 +361,12 @@ impl Owner<'_> {
 
     /// Returns whether there were any.
     fn log_effects(&mut self, record: &mut Vec<u8>) -> bool {
-        self.partition.take_effects().into_iter().map(|effect| Entry::Effect(effect).put(record)).count() > 0
+        self.partition
+            .take_effects()
+            .into_iter()
+            .map(|effect| Entry::Effect(effect).put(record))
+            .count()
+            > 0
     }
 
     /// Returns the call with its answer, unless it gets none in this batch.
@@ -292,15 +377,23 @@ impl Owner<'_> {
             Recall::Outdated => return None,
         };
         if let Work::Await(keys, time) = request.work {
-            self.waiters.push(Waiter { call, keys, until: Instant::now() + time.min(2 * TICK) });
+            self.waiters.push(Waiter {
+                call,
+                keys,
+                until: Instant::now() + time.min(2 * TICK),
+            });
             return None;
         }
-        let answer = Bytes::from(postcard::to_stdvec(&self.partition.perform(&request, &mut *self.scripts).await).ok()?);
+        let answer = Bytes::from(
+            postcard::to_stdvec(&self.partition.perform(&request, &mut *self.scripts).await)
+                .ok()?,
+        );
         if request.may_change() {
             self.memory.remember(call.ticket, answer.clone());
         }
         if self.log_effects(record) {
-            // On a full pool, a large answer does not fit. A successor then closes the client's connection instead.
+            // On a full pool, a large answer does not fit. A successor then closes the client's
+            // connection instead.
             let fits = self.partition.free_space == LogSpace::Plenty
                 || (record.len() + answer.len()) as u64 + SLACK_BYTES <= self.journal.free_space();
             Entry::Answer(call.ticket, if fits { answer.clone() } else { NO_REPLIES }).put(record);
@@ -312,8 +405,13 @@ impl Owner<'_> {
     fn wake_waiters(&mut self) {
         let (now, mut promised) = (Instant::now(), BTreeMap::<Key, usize>::new());
         self.waiters.retain(|Waiter { call, keys, until }| {
-            let key = keys.iter().find(|key| self.partition.items(key) > promised.get(key).copied().unwrap_or(0));
-            let is_due = key.map(|key| *promised.entry(key.clone()).or_default() += 1).is_some() || *until <= now;
+            let key = keys
+                .iter()
+                .find(|key| self.partition.items(key) > promised.get(key).copied().unwrap_or(0));
+            let is_due = key
+                .map(|key| *promised.entry(key.clone()).or_default() += 1)
+                .is_some()
+                || *until <= now;
             if is_due {
                 self.home.services.calls.answer(call, NO_REPLIES);
             }
@@ -323,19 +421,32 @@ impl Owner<'_> {
 
     fn begin_compaction(&mut self) {
         // The last snapshot tells the size of the data, unless its keys have gone since.
-        let is_due = |data: u64| self.journal.bytes() > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES;
+        let is_due = |data: u64| {
+            self.journal.bytes()
+                > 2 * self.journal.base_bytes().min(data + GARBAGE_BYTES) + GARBAGE_BYTES
+        };
         // The sum of the remembered answers takes time, so the batches rarely compute it.
-        let is_due = is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
-        let has_hope = self.failure.is_none_or(|(at, data)| at.elapsed() >= COMPACT_AGAIN || self.partition.bytes() < data / 2);
+        let is_due =
+            is_due(self.partition.bytes()) && is_due(self.partition.bytes() + self.memory.bytes());
+        let has_hope = self.failure.is_none_or(|(at, data)| {
+            at.elapsed() >= COMPACT_AGAIN || self.partition.bytes() < data / 2
+        });
         if is_due && has_hope && matches!(self.upkeep, Upkeep::Idle) {
             self.upkeep = Upkeep::Compacting(self.partition.bytes(), Vec::new());
-            let _ = self.jobs.send(BackgroundJob::Compact(self.journal.draft(), self.partition.snapshot(), self.memory.clone()));
+            let _ = self.jobs.send(BackgroundJob::Compact(
+                self.journal.draft(),
+                self.partition.snapshot(),
+                self.memory.clone(),
+            ));
         }
     }
 
     /// A job that fails, as on a full pool, leaves the journal as it is.
     async fn end_job(&mut self, result: Outcome<Volume>) -> Outcome<()> {
-        let Upkeep::Compacting(data, later) = std::mem::replace(&mut self.upkeep, Upkeep::Idle) else { return result.map(drop) };
+        let Upkeep::Compacting(data, later) = std::mem::replace(&mut self.upkeep, Upkeep::Idle)
+        else {
+            return result.map(drop);
+        };
         self.upkeep = Upkeep::Freeing;
         let writer = self.journal.writer;
         let complete = async {
@@ -348,7 +459,10 @@ impl Owner<'_> {
         match complete.await {
             Ok(next) => self.journal.switch(next).await?,
             Err(error) => {
-                tracing::warn!("store {} keeps its long log for now: {error}", self.home.service.name);
+                tracing::warn!(
+                    "store {} keeps its long log for now: {error}",
+                    self.home.service.name
+                );
                 self.failure = Some((Instant::now(), data));
             }
         }

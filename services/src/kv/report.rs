@@ -26,7 +26,10 @@ pub struct Usage {
 impl Service {
     /// The memory that the keys of a partition may take in its owner's daemon.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.spec.store.as_ref().map_or(0, StoreSpec::partition_bytes)
+        self.spec
+            .store
+            .as_ref()
+            .map_or(0, StoreSpec::partition_bytes)
     }
 }
 
@@ -34,18 +37,35 @@ impl World {
     /// Finds an owner of a store whose partitions may take more memory than it has.
     pub(crate) fn oversized(&self, whole: &Service) -> Option<Problem> {
         let excess = |node| {
-            let held = self.catalog.services.iter().filter(|other| self.holder(&other.group) == Some(node));
+            let held = self
+                .catalog
+                .services
+                .iter()
+                .filter(|other| self.holder(&other.group) == Some(node));
             let needed = held.map(Service::memory_bytes).fold(0, u64::saturating_add);
-            self.means(node).memory_bytes.filter(|memory| *memory < needed).map(|memory| (node, needed, memory))
+            self.means(node)
+                .memory_bytes
+                .filter(|memory| *memory < needed)
+                .map(|memory| (node, needed, memory))
         };
-        let parts = self.catalog.parts(&whole.name).filter(|part| part.spec.store.is_some());
-        let (node, needed, memory) = parts.filter_map(|part| self.holder(&part.group)).find_map(excess)?;
+        let parts = self
+            .catalog
+            .parts(&whole.name)
+            .filter(|part| part.spec.store.is_some());
+        let (node, needed, memory) = parts
+            .filter_map(|part| self.holder(&part.group))
+            .find_map(excess)?;
         let (node, needed, memory) = (node_name(&self.config, node), human(needed), human(memory));
         Some(Problem {
             code: "kv_too_large".into(),
             level: Level::Warning,
-            what: format!("node {node} has {memory} of memory, but store {} and the others there may take {needed}", whole.name),
-            action: "lower max_memory with 'pulsar apply', before the kernel kills the daemon".into(),
+            what: format!(
+                "node {node} has {memory} of memory, but store {} and the others there may take \
+                 {needed}",
+                whole.name
+            ),
+            action: "lower max_memory with 'pulsar apply', before the kernel kills the daemon"
+                .into(),
         })
     }
 
@@ -55,9 +75,25 @@ impl World {
 
     /// Adds the partitions to the status of a store, which gets the state of its worst one.
     pub(crate) fn add_partitions(&self, whole: &Service, summary: &mut ServiceStatus) {
-        for (part, store) in self.catalog.parts(&whole.name).filter_map(|part| Some((part, part.spec.store.as_ref()?))) {
-            let ServiceStatus { group, state, node, term, reason, .. } = self.status_of(part);
-            let Usage { keys, bytes, is_full, has_space } = self.usage(part).unwrap_or_default();
+        for (part, store) in self
+            .catalog
+            .parts(&whole.name)
+            .filter_map(|part| Some((part, part.spec.store.as_ref()?)))
+        {
+            let ServiceStatus {
+                group,
+                state,
+                node,
+                term,
+                reason,
+                ..
+            } = self.status_of(part);
+            let Usage {
+                keys,
+                bytes,
+                is_full,
+                has_space,
+            } = self.usage(part).unwrap_or_default();
             match (summary.state, state) {
                 (ServiceState::Running, ServiceState::Running) if is_full || !has_space => {
                     summary.reason = "refuses writes".into()
@@ -81,19 +117,44 @@ impl World {
     pub(crate) fn store_problem(&self, part: &Service, status: &ServiceStatus) -> Option<Problem> {
         let (title, name) = (part.title(), part.name.whole());
         if status.state != ServiceState::Running {
-            let level = if status.state == ServiceState::Starting { Level::Warning } else { Level::Bad };
-            let action = format!("its clients wait; 'pulsar kv status {name}' shows what each node lacks");
-            return Some(Problem { code: "kv_down".into(), level, what: format!("{title} {}", status.reason), action });
+            let level = if status.state == ServiceState::Starting {
+                Level::Warning
+            } else {
+                Level::Bad
+            };
+            let action =
+                format!("its clients wait; 'pulsar kv status {name}' shows what each node lacks");
+            return Some(Problem {
+                code: "kv_down".into(),
+                level,
+                what: format!("{title} {}", status.reason),
+                action,
+            });
         }
         let (why, action) = match self.usage(part)? {
-            Usage { has_space: false, .. } => ("the disks are full".into(), "free some space, or add a disk"),
-            Usage { is_full: true, bytes, .. } => {
-                (format!("its keys take {}", human(bytes)), "delete keys, or raise max_memory with 'pulsar apply'")
-            }
+            Usage {
+                has_space: false, ..
+            } => (
+                "the disks are full".into(),
+                "free some space, or add a disk",
+            ),
+            Usage {
+                is_full: true,
+                bytes,
+                ..
+            } => (
+                format!("its keys take {}", human(bytes)),
+                "delete keys, or raise max_memory with 'pulsar apply'",
+            ),
             _ => return self.lacks_standby(part),
         };
         let what = format!("{title} refuses writes, because {why}");
-        Some(Problem { code: "kv_full".into(), level: Level::Bad, what, action: action.into() })
+        Some(Problem {
+            code: "kv_full".into(),
+            level: Level::Bad,
+            what,
+            action: action.into(),
+        })
     }
 }
 
@@ -105,14 +166,29 @@ mod tests {
     #[test]
     fn stores_must_fit_into_the_memory() {
         let mut world = world("a");
-        let entry = crate::language::read(b"[kv.a]\nlisten = 1\nmax_memory = '2G'").unwrap().remove(0);
+        let entry = crate::language::read(b"[kv.a]\nlisten = 1\nmax_memory = '2G'")
+            .unwrap()
+            .remove(0);
         world.catalog.services.clear();
         world.catalog.set(&entry.name, &entry.spec, None).unwrap();
-        world.offers.iter_mut().for_each(|(node, offer)| offer.means.memory_bytes = Some(u64::from(node.0) << 30));
-        assert_eq!(world.candidates(&entry.name, &Default::default()), [2, 3, 1].map(NodeId));
+        world
+            .offers
+            .iter_mut()
+            .for_each(|(node, offer)| offer.means.memory_bytes = Some(u64::from(node.0) << 30));
+        assert_eq!(
+            world.candidates(&entry.name, &Default::default()),
+            [2, 3, 1].map(NodeId)
+        );
         for (node, warns) in [(1, true), (2, false)] {
             run_on(&mut world, node, &["a"]);
-            assert_eq!(world.overview().problems.iter().any(|problem| problem.code == "kv_too_large"), warns);
+            assert_eq!(
+                world
+                    .overview()
+                    .problems
+                    .iter()
+                    .any(|problem| problem.code == "kv_too_large"),
+                warns
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `pulsar-script`: the process that runs the Lua of one partition, as `nobody`.
 //!
-//! Invariant: before it reads a script, the process loses its privileges, and the ability to open files and sockets or to fork.
+//! Invariant: before it reads a script, the process loses its privileges, and the ability to open
+//! files and sockets or to fork.
 
 use crate::shell::OWN_PROGRAM;
 use crate::shell::wire::{frame, read_frame, receive_frame};
@@ -32,15 +33,22 @@ const WALL_TIME_MAX: Duration = Duration::from_secs(5);
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 
 pub(crate) fn main() -> io::Result<()> {
-    let mut daemon = io::BufReader::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
-    let kill = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
+    let mut daemon =
+        io::BufReader::new(UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?));
+    let kill = SigEvent::new(SigevNotify::SigevSignal {
+        signal: Signal::SIGKILL,
+        si_value: 0,
+    });
     let mut timer = Timer::new(ClockId::CLOCK_PROCESS_CPUTIME_ID, kill)?;
     confine()?;
     let mut exchange = move |output: Output| {
         daemon.get_mut().write_all(&frame(&output)?)?;
         let input = read_frame(&mut daemon)?;
         if !matches!(input, Input::Reply(_)) {
-            timer.set(Expiration::OneShot(TIME_MAX.into()), TimerSetTimeFlags::empty())?;
+            timer.set(
+                Expiration::OneShot(TIME_MAX.into()),
+                TimerSetTimeFlags::empty(),
+            )?;
         }
         io::Result::Ok(input)
     };
@@ -52,7 +60,8 @@ fn confine() -> io::Result<()> {
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
     if geteuid().is_root() {
-        let user = User::from_name(NOBODY)?.ok_or_else(|| io::Error::other("this node has no user nobody"))?;
+        let user = User::from_name(NOBODY)?
+            .ok_or_else(|| io::Error::other("this node has no user nobody"))?;
         // Nobody can create anything in this directory. A container may forbid the step.
         let _ = chroot("/proc/self/fdinfo").map(|()| std::env::set_current_dir("/"));
         setgroups(&[])?;
@@ -60,12 +69,20 @@ fn confine() -> io::Result<()> {
         setuid(user.uid)?;
     }
     prctl::set_no_new_privs()?;
-    let none = [Resource::RLIMIT_NOFILE, Resource::RLIMIT_NPROC, Resource::RLIMIT_CORE].map(|resource| (resource, 0));
-    let mut limits = none.into_iter().chain([(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX)]);
+    let none = [
+        Resource::RLIMIT_NOFILE,
+        Resource::RLIMIT_NPROC,
+        Resource::RLIMIT_CORE,
+    ]
+    .map(|resource| (resource, 0));
+    let mut limits = none
+        .into_iter()
+        .chain([(Resource::RLIMIT_DATA, MEMORY_BYTES_MAX)]);
     Ok(limits.try_for_each(|(resource, limit)| setrlimit(resource, limit, limit))?)
 }
 
-/// The daemon's end. It starts the process for the first script, and again after a script has been ended.
+/// The daemon's end. It starts the process for the first script, and again after a script has been
+/// ended.
 #[derive(Default)]
 pub(crate) struct Process {
     child: Option<(Child, BufReader<tokio::net::UnixStream>)>,
@@ -77,10 +94,23 @@ async fn start() -> io::Result<(Child, BufReader<tokio::net::UnixStream>)> {
     let (own, other) = UnixStream::pair()?;
     own.set_nonblocking(true)?;
     let mut command = Command::new(OWN_PROGRAM);
-    command.arg0(NAME).arg(NAME).env_clear().stdin(OwnedFd::from(other)).stdout(Stdio::null()).stderr(Stdio::null());
-    let (child, mut socket) = (command.kill_on_drop(true).spawn()?, BufReader::new(tokio::net::UnixStream::from_std(own)?));
+    command
+        .arg0(NAME)
+        .arg(NAME)
+        .env_clear()
+        .stdin(OwnedFd::from(other))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let (child, mut socket) = (
+        command.kill_on_drop(true).spawn()?,
+        BufReader::new(tokio::net::UnixStream::from_std(own)?),
+    );
     drop(command);
-    timeout_at(Instant::now() + WALL_TIME_MAX, receive_frame::<Output>(&mut socket)).await??;
+    timeout_at(
+        Instant::now() + WALL_TIME_MAX,
+        receive_frame::<Output>(&mut socket),
+    )
+    .await??;
     Ok((child, socket))
 }
 
@@ -93,23 +123,30 @@ impl Interpreter for Process {
             }
             let (child, mut socket) = match running {
                 Some(running) => running,
-                None => start().await.map_err(|error| format!("cannot start the process for scripts: {error}"))?,
+                None => start()
+                    .await
+                    .map_err(|error| format!("cannot start the process for scripts: {error}"))?,
             };
             let began = self.began.take().unwrap_or_else(Instant::now);
             let exchange = async {
                 socket.write_all(&frame(&input)?).await?;
                 receive_frame::<Output>(&mut socket).await
             };
-            let output = timeout_at(began + WALL_TIME_MAX, exchange).await.ok().and_then(Result::ok);
+            let output = timeout_at(began + WALL_TIME_MAX, exchange)
+                .await
+                .ok()
+                .and_then(Result::ok);
             match output.filter(|_| began.elapsed() < WALL_TIME_MAX) {
                 Some(output) => {
                     self.began = matches!(output, Output::Command(_)).then_some(began);
                     self.child = Some((child, socket));
                     Ok(output)
                 }
-                None => {
-                    Err("the script was ended, because it took more than 1 s or too much memory; it has changed nothing".into())
-                }
+                None => Err(
+                    "the script was ended, because it took more than 1 s or too much memory; it \
+                     has changed nothing"
+                        .into(),
+                ),
             }
         })
     }

@@ -23,7 +23,11 @@ pub struct StoreSpec {
 
 impl Default for StoreSpec {
     fn default() -> StoreSpec {
-        StoreSpec { partitions: 1, max_memory: 256 << 20, unknown: Unknown::default() }
+        StoreSpec {
+            partitions: 1,
+            max_memory: 256 << 20,
+            unknown: Unknown::default(),
+        }
     }
 }
 
@@ -36,10 +40,16 @@ impl StoreSpec {
         Err(if spec.listen.is_none() {
             Mistake::new("", "it needs a port, such as listen = 6379")
         } else if !(1..=PARTITIONS_MAX).contains(&self.partitions) {
-            Mistake::new("partitions", format!("it can have 1 to {PARTITIONS_MAX} partitions"))
+            Mistake::new(
+                "partitions",
+                format!("it can have 1 to {PARTITIONS_MAX} partitions"),
+            )
         } else if self.partition_bytes() < PARTITION_BYTES_MIN {
             let (given, least) = (human(self.max_memory), human(PARTITION_BYTES_MIN));
-            Mistake::new("max_memory", format!("{given} is too little, with {least} for each partition; write 256M or 2G"))
+            Mistake::new(
+                "max_memory",
+                format!("{given} is too little, with {least} for each partition; write 256M or 2G"),
+            )
         } else {
             return Ok(());
         })

@@ -1,4 +1,5 @@
-//! The commands of `pulsar ha` that stop, start, reload and move a service, or hand it to the administrator.
+//! The commands of `pulsar ha` that stop, start, reload and move a service, or hand it to the
+//! administrator.
 
 use crate::admin::{Answers, find};
 use crate::agent::Question;
@@ -26,18 +27,32 @@ pub(crate) enum Start {
 
 impl Services {
     pub(crate) async fn stop(self: &Arc<Self>, name: Name, answers: &Answers) -> Outcome<String> {
-        let (warnings, own) = (Box::pin(self.save_before_stop(&name, answers)).await?, name.clone());
+        let (warnings, own) = (
+            Box::pin(self.save_before_stop(&name, answers)).await?,
+            name.clone(),
+        );
         let change: Change = Box::new(move |_, catalog| {
             find(catalog, &own)?;
-            catalog.get_mut(&own).into_iter().for_each(|service| service.is_stopped = true);
+            catalog
+                .get_mut(&own)
+                .into_iter()
+                .for_each(|service| service.is_stopped = true);
             Ok(())
         });
         let world = self.edit(change, answers).await?;
-        self.until_down(&world.catalog, &[name.clone()].into(), answers).await?;
-        Ok(format!("service {name} has stopped; 'pulsar ha start {name}' starts it again{warnings}"))
+        self.until_down(&world.catalog, &[name.clone()].into(), answers)
+            .await?;
+        Ok(format!(
+            "service {name} has stopped; 'pulsar ha start {name}' starts it again{warnings}"
+        ))
     }
 
-    pub(crate) async fn start(self: &Arc<Self>, name: Name, how: Start, answers: &Answers) -> Outcome<String> {
+    pub(crate) async fn start(
+        self: &Arc<Self>,
+        name: Name,
+        how: Start,
+        answers: &Answers,
+    ) -> Outcome<String> {
         let (own, anew) = (name.clone(), how != Start::IfDown);
         if anew {
             self.rehearse_group(&name).await?;
@@ -46,34 +61,58 @@ impl Services {
             let service = find(&world.catalog, &own)?;
             if anew {
                 // The checkpoint may be the cause, and the restart then gives it up.
-                world.require_restart(service, |lack| how == Start::Anew && matches!(lack, Lack::Library(_)))?;
+                world.require_restart(service, |lack| {
+                    how == Start::Anew && matches!(lack, Lack::Library(_))
+                })?;
             }
             let edition = catalog.edition;
             // A slow start must continue.
-            let is_down =
-                !world.is_starting(service) && matches!(world.state_of(service).0, ServiceState::Failing | ServiceState::Stuck);
-            if let Some(service) = catalog.get_mut(&own).filter(|service| anew || is_down || service.is_stopped) {
+            let is_down = !world.is_starting(service)
+                && matches!(
+                    world.state_of(service).0,
+                    ServiceState::Failing | ServiceState::Stuck
+                );
+            if let Some(service) = catalog
+                .get_mut(&own)
+                .filter(|service| anew || is_down || service.is_stopped)
+            {
                 (service.is_stopped, service.edition) = (false, edition);
-                service.born = if how == Start::Anew { edition } else { service.born };
+                service.born = if how == Start::Anew {
+                    edition
+                } else {
+                    service.born
+                };
             }
             Ok(())
         });
         let world = self.edit(change, answers).await?;
-        let followers = world.catalog.active(&find(&world.catalog, &name)?.group).map(|service| service.name.clone());
+        let followers = world
+            .catalog
+            .active(&find(&world.catalog, &name)?.group)
+            .map(|service| service.name.clone());
         let mut names = vec![name.clone()];
         names.extend(followers.skip_while(|other| *other != name).skip(1));
         self.until_ready(&names, answers).await
     }
 
-    pub(crate) async fn move_to(self: &Arc<Self>, name: Name, to: Option<String>, answers: &Answers) -> Outcome<String> {
-        let to = to.map(|to| find_node(&self.node.config(), &to).map(|(id, _)| id)).transpose()?;
+    pub(crate) async fn move_to(
+        self: &Arc<Self>,
+        name: Name,
+        to: Option<String>,
+        answers: &Answers,
+    ) -> Outcome<String> {
+        let to = to
+            .map(|to| find_node(&self.node.config(), &to).map(|(id, _)| id))
+            .transpose()?;
         self.until_tried(answers).await?;
         self.rehearse_group(&name).await?;
         let own = name.clone();
         let change: Change = Box::new(move |world, catalog| {
             let service = find(&world.catalog, &own)?;
             let Some(&(owner, term)) = world.holders.get(&service.group) else {
-                return Err(Failure::new(format!("service {own} runs nowhere; 'pulsar ha status {own}' says why")));
+                return Err(Failure::new(format!(
+                    "service {own} runs nowhere; 'pulsar ha status {own}' says why"
+                )));
             };
             if to == Some(owner) {
                 return Ok(());
@@ -81,22 +120,48 @@ impl Services {
             world.require_no_maintenance(service)?;
             // The administrator may have mended a node, and then names it.
             let mut world = world.clone();
-            to.iter().zip(world.records.get_mut(&service.group)).for_each(|(to, record)| record.forgive(*to));
-            if !world.others_for(&service.group, owner).any(|other| to.is_none_or(|to| to == other)) {
-                let reasons = world.refusals_of(&service.group, |node| node != owner && to.is_none_or(|to| to == node));
-                return Err(Failure::new(format!("service {own} cannot move: {reasons}")));
+            to.iter()
+                .zip(world.records.get_mut(&service.group))
+                .for_each(|(to, record)| record.forgive(*to));
+            if !world
+                .others_for(&service.group, owner)
+                .any(|other| to.is_none_or(|to| to == other))
+            {
+                let reasons = world.refusals_of(&service.group, |node| {
+                    node != owner && to.is_none_or(|to| to == node)
+                });
+                return Err(Failure::new(format!(
+                    "service {own} cannot move: {reasons}"
+                )));
             }
-            catalog.moves.insert(service.group.clone(), Move { term, to, from: Some(owner) });
+            catalog.moves.insert(
+                service.group.clone(),
+                Move {
+                    term,
+                    to,
+                    from: Some(owner),
+                },
+            );
             Ok(())
         });
         let world = self.edit(change, answers).await?;
         let group = &find(&world.catalog, &name)?.group;
-        let Some(owner) = world.holder(group) else { return self.until_ready(&[name], answers).await };
+        let Some(owner) = world.holder(group) else {
+            return self.until_ready(&[name], answers).await;
+        };
         // The move may serve to bring up a follower that the owner cannot run.
-        let gained = to.map(|to| world.fit(to, group)).filter(|fit| *fit > world.fit(owner, group)).unwrap_or(0);
+        let gained = to
+            .map(|to| world.fit(to, group))
+            .filter(|fit| *fit > world.fit(owner, group))
+            .unwrap_or(0);
         let needed = Vec::from_iter(world.needed(group).map(|service| service.name.clone()));
-        let names =
-            Vec::from_iter(world.catalog.active(group).take(gained.max(needed.len())).map(|service| service.name.clone()));
+        let names = Vec::from_iter(
+            world
+                .catalog
+                .active(group)
+                .take(gained.max(needed.len()))
+                .map(|service| service.name.clone()),
+        );
         let ready = match self.until_ready(&names, answers).await {
             Err(failure) if to != Some(owner) && !world.catalog.standby.contains(&owner) => {
                 return Err(Box::pin(self.take_back(owner, &needed, failure, answers)).await);
@@ -105,18 +170,35 @@ impl Services {
         };
         let now = self.look().await?;
         let holder = now.holder(group);
-        match to.or_else(|| now.history(group).nodes.last().copied().filter(|_| holder == Some(owner))) {
+        match to.or_else(|| {
+            now.history(group)
+                .nodes
+                .last()
+                .copied()
+                .filter(|_| holder == Some(owner))
+        }) {
             Some(to) if holder != Some(to) => {
                 let (is_up, to) = (now.offers.contains_key(&to), node_name(&world.config, to));
-                let why = if is_up { format!("'pulsar ha logs {name} --node {to}' shows why") } else { format!("{to} is down") };
-                Err(Failure::new(format!("{to} has not taken it, so {ready}; {why}")))
+                let why = if is_up {
+                    format!("'pulsar ha logs {name} --node {to}' shows why")
+                } else {
+                    format!("{to} is down")
+                };
+                Err(Failure::new(format!(
+                    "{to} has not taken it, so {ready}; {why}"
+                )))
             }
             _ => Ok(ready),
         }
     }
 
     /// Begins or ends the maintenance of a service's group.
-    pub(crate) async fn maintain(self: &Arc<Self>, name: Name, cancel: bool, answers: &Answers) -> Outcome<String> {
+    pub(crate) async fn maintain(
+        self: &Arc<Self>,
+        name: Name,
+        cancel: bool,
+        answers: &Answers,
+    ) -> Outcome<String> {
         if cancel {
             self.require_no_outsider(&name).await?;
         }
@@ -127,7 +209,11 @@ impl Services {
                 catalog.maintained.remove(group);
                 return Ok(());
             }
-            if let Some(kept) = world.catalog.services_in(group).find(|service| service.has_shim()) {
+            if let Some(kept) = world
+                .catalog
+                .services_in(group)
+                .find(|service| service.has_shim())
+            {
                 return Err(Failure::new(format!(
                     "{} returns to its checkpoints, which would undo a repair; stop it instead",
                     kept.title()
@@ -135,36 +221,59 @@ impl Services {
             }
             catalog.maintained.insert(group.clone());
             // A service that fails everywhere would otherwise wait for its next attempt.
-            let is_failing = |own: &&Service| world.state_of(own).0 == ServiceState::Failing && !world.is_starting(own);
+            let is_failing = |own: &&Service| {
+                world.state_of(own).0 == ServiceState::Failing && !world.is_starting(own)
+            };
             for failing in world.catalog.active(group).filter(is_failing) {
-                catalog.get_mut(&failing.name).into_iter().for_each(|service| service.edition = edition);
+                catalog
+                    .get_mut(&failing.name)
+                    .into_iter()
+                    .for_each(|service| service.edition = edition);
             }
             Ok(())
         });
         let world = self.edit(change, answers).await?;
-        let names = world.catalog.active(&find(&world.catalog, &name)?.group).map(|service| service.name.clone());
+        let names = world
+            .catalog
+            .active(&find(&world.catalog, &name)?.group)
+            .map(|service| service.name.clone());
         let ready = self.until_ready(&Vec::from_iter(names), answers).await?;
         let last = if cancel {
             format!("the maintenance of {name} has ended")
         } else {
-            format!("Pulsar neither checks nor starts its programs until 'pulsar ha maintenance {name} --cancel'")
+            format!(
+                "Pulsar neither checks nor starts its programs until 'pulsar ha maintenance \
+                 {name} --cancel'"
+            )
         };
         Ok(format!("{ready}\n{last}").trim_start().into())
     }
 
-    /// Refuses to start a program beside one that the administrator has left running. The start would fail, the service would move,
-    /// and no lock file stops a server on another node.
+    /// Refuses to start a program beside one that the administrator has left running. The start
+    /// would fail, the service would move, and no lock file stops a server on another node.
     async fn require_no_outsider(&self, name: &Name) -> Outcome<()> {
         let world = self.look().await?;
         let group = &find(&world.catalog, name)?.group;
-        let Some(owner) = world.holder(group).filter(|_| world.catalog.maintained.contains(group)) else { return Ok(()) };
-        for Service { name: own, .. } in
-            world.catalog.active(group).filter(|own| own.home.is_some() && !world.is_ready(&own.name))
+        let Some(owner) = world
+            .holder(group)
+            .filter(|_| world.catalog.maintained.contains(group))
+        else {
+            return Ok(());
+        };
+        for Service { name: own, .. } in world
+            .catalog
+            .active(group)
+            .filter(|own| own.home.is_some() && !world.is_ready(&own.name))
         {
-            if let Some(process) = self.ask::<String>(owner, &Question::Outsider(own.clone())).await {
+            if let Some(process) = self
+                .ask::<String>(owner, &Question::Outsider(own.clone()))
+                .await
+            {
                 let owner = node_name(&world.config, owner);
                 return Err(Failure::new(format!(
-                    "service {own} stays in maintenance, because {process} on {owner} works in its directory; end that process. If it is no server, run 'pulsar ha stop {own}', this command, and 'pulsar ha start {own}'"
+                    "service {own} stays in maintenance, because {process} on {owner} works in \
+                     its directory; end that process. If it is no server, run 'pulsar ha stop \
+                     {own}', this command, and 'pulsar ha start {own}'"
                 )));
             }
         }
@@ -176,38 +285,62 @@ impl Services {
         let change: Change = Box::new(move |world, catalog| {
             let (spec, edition) = (&find(&world.catalog, &own)?.spec, catalog.edition);
             if spec.care.reload.is_none() && spec.unit.is_none() {
-                let line = if spec.has_program() { "kill -HUP $MAINPID" } else { "nginx -s reload" };
+                let line = if spec.has_program() {
+                    "kill -HUP $MAINPID"
+                } else {
+                    "nginx -s reload"
+                };
                 return Err(Failure::new(format!(
-                    "service {own} has no command for a reload; give it one, as with: pulsar ha set {own} 'reload={line}'"
+                    "service {own} has no command for a reload; give it one, as with: pulsar ha \
+                     set {own} 'reload={line}'"
                 )));
             }
-            if world.state_of(find(&world.catalog, &own)?) == (ServiceState::Waiting, Reason::Maintained) {
+            if world.state_of(find(&world.catalog, &own)?)
+                == (ServiceState::Waiting, Reason::Maintained)
+            {
                 return Err(Failure::new(format!(
                     "service {own} is in maintenance, and its program is yours; reload it by hand"
                 )));
             }
             if !world.is_ready(&own) {
-                return Err(Failure::new(format!("service {own} does not run; 'pulsar ha status {own}' says why")));
+                return Err(Failure::new(format!(
+                    "service {own} does not run; 'pulsar ha status {own}' says why"
+                )));
             }
-            catalog.get_mut(&own).into_iter().for_each(|service| service.reload = edition);
+            catalog
+                .get_mut(&own)
+                .into_iter()
+                .for_each(|service| service.reload = edition);
             Ok(())
         });
         let before = self.edit(change, answers).await?;
-        let (service, mut pace, began) = (find(&before.catalog, &name)?, Pace::new(answers), Instant::now());
+        let (service, mut pace, began) = (
+            find(&before.catalog, &name)?,
+            Pace::new(answers),
+            Instant::now(),
+        );
         let why = loop {
             let world = self.look().await?;
-            let result = world.live(&service.group).and_then(|record| record.progress.reloads.get(&name));
+            let result = world
+                .live(&service.group)
+                .and_then(|record| record.progress.reloads.get(&name));
             match result.filter(|(edition, _)| *edition >= service.reload) {
                 Some((_, Ok(()))) => return Ok(format!("service {name} has reloaded")),
                 Some((_, Err(why))) => break why.clone(),
-                None if !world.is_ready(&name) || world.starts(service) != before.starts(service) => {
+                None if !world.is_ready(&name)
+                    || world.starts(service) != before.starts(service) =>
+                {
                     break "has not ended before the service".into();
                 }
-                None if began.elapsed() >= service.spec.start_time() + SLACK => break "has no result yet".into(),
+                None if began.elapsed() >= service.spec.start_time() + SLACK => {
+                    break "has no result yet".into();
+                }
                 None => pace.wait(|| format!("{name} reloads"), 0, 0).await,
             }
         };
-        Err(Failure::new(format!("the reload of service {name} {why}; 'pulsar ha logs {name}' shows its output")))
+        Err(Failure::new(format!(
+            "the reload of service {name} {why}; 'pulsar ha logs {name}' shows its output"
+        )))
     }
 
     async fn rehearse_group(&self, name: &Name) -> Outcome<()> {

@@ -1,7 +1,7 @@
 //! The services of `pulsar ha`: commands, systemd units and addresses.
 //!
-//! The core [`supervisor`] starts, checks and stops them, and `shell` is the process that runs this core. `fence` refuses what a
-//! supervisor could not stop.
+//! The core [`supervisor`] starts, checks and stops them, and `shell` is the process that runs this
+//! core. `fence` refuses what a supervisor could not stop.
 
 pub(crate) mod command;
 pub(crate) mod fence;

@@ -7,36 +7,64 @@ use crate::reason::Reason;
 use crate::spec::Fence;
 use node::report::status::{Level, Problem, ServiceStatus, node_name};
 
-/// A restart and a move explain this many failures. A service with more is failing, even while it runs.
+/// A restart and a move explain this many failures. A service with more is failing, even while it
+/// runs.
 const FAILURES_USUAL: u32 = 2;
 
 impl World {
-    pub(crate) fn service_problem(&self, service: &Service, status: &ServiceStatus) -> Option<Problem> {
+    pub(crate) fn service_problem(
+        &self,
+        service: &Service,
+        status: &ServiceStatus,
+    ) -> Option<Problem> {
         let (name, failures) = (&service.name, self.history(&service.group).failures.count);
         let what = format!("service {name} {}", status.reason);
         let logs = format!("'pulsar ha logs {name}' shows its output");
         let failing = |level, what| {
             let action = match status.checkpoint_at {
-                Some(_) => format!("{logs}; each start returns to its checkpoint, until you run 'pulsar ha start {name} --anew'"),
+                Some(_) => format!(
+                    "{logs}; each start returns to its checkpoint, until you run 'pulsar ha start \
+                     {name} --anew'"
+                ),
                 None => format!("{logs}; correct the cause, and run 'pulsar ha restart {name}'"),
             };
-            Problem { code: "service_failing".into(), level, what, action }
+            Problem {
+                code: "service_failing".into(),
+                level,
+                what,
+                action,
+            }
         };
-        let down = |level, action| Problem { code: "service_down".into(), level, what: what.clone(), action };
+        let down = |level, action| Problem {
+            code: "service_down".into(),
+            level,
+            what: what.clone(),
+            action,
+        };
         match (status.state, self.failure_of(service)) {
             (ServiceState::Stopped | ServiceState::Done, _) => None,
-            (state, _) if self.catalog.maintained.contains(&service.group) && state != ServiceState::Stuck => Some(Problem {
-                code: "service_maintenance".into(),
-                level: Level::Warning,
-                what: format!("service {name} is in maintenance, so Pulsar neither checks nor restarts it"),
-                action: format!("run 'pulsar ha maintenance {name} --cancel' after your work"),
-            }),
+            (state, _)
+                if self.catalog.maintained.contains(&service.group)
+                    && state != ServiceState::Stuck =>
+            {
+                Some(Problem {
+                    code: "service_maintenance".into(),
+                    level: Level::Warning,
+                    what: format!(
+                        "service {name} is in maintenance, so Pulsar neither checks nor restarts \
+                         it"
+                    ),
+                    action: format!("run 'pulsar ha maintenance {name} --cancel' after your work"),
+                })
+            }
             (ServiceState::Failing, _) => Some(failing(Level::Bad, what.clone())),
             (ServiceState::Starting, _) => Some(down(Level::Warning, format!("wait; {logs}"))),
             (ServiceState::Waiting, _) => Some(down(
                 Level::Bad,
                 match self.better_owner(service) {
-                    Some(node) => format!("'pulsar ha move {name} {node}' starts it, but restarts its group"),
+                    Some(node) => {
+                        format!("'pulsar ha move {name} {node}' starts it, but restarts its group")
+                    }
                     None => format!("'pulsar ha status {name}' shows what each node lacks"),
                 },
             )),
@@ -44,18 +72,25 @@ impl World {
                 let node = status.node.as_deref().unwrap_or_default();
                 Some(down(
                     Level::Bad,
-                    format!("look for the cause in 'dmesg' on {node}; if you reboot {node}, the service moves"),
+                    format!(
+                        "look for the cause in 'dmesg' on {node}; if you reboot {node}, the \
+                         service moves"
+                    ),
                 ))
             }
-            (ServiceState::Running, _) if self.state_of(service).1 == Reason::HeldUp => Some(Problem {
-                code: "service_failing".into(),
-                level: Level::Warning,
-                what,
-                action: "mend the other problems of 'pulsar status'; a restart cannot help".into(),
-            }),
-            (ServiceState::Running, Some(why)) if failures > FAILURES_USUAL => {
-                Some(failing(Level::Warning, format!("service {name} runs after {failures} failures; at last it {why}")))
+            (ServiceState::Running, _) if self.state_of(service).1 == Reason::HeldUp => {
+                Some(Problem {
+                    code: "service_failing".into(),
+                    level: Level::Warning,
+                    what,
+                    action: "mend the other problems of 'pulsar status'; a restart cannot help"
+                        .into(),
+                })
             }
+            (ServiceState::Running, Some(why)) if failures > FAILURES_USUAL => Some(failing(
+                Level::Warning,
+                format!("service {name} runs after {failures} failures; at last it {why}"),
+            )),
             (ServiceState::Running, _) => self.lacks_standby(service),
         }
     }
@@ -63,40 +98,72 @@ impl World {
     /// The name of a node that could run a follower with its group, if the owner cannot.
     fn better_owner(&self, service: &Service) -> Option<String> {
         let (group, owner) = (&service.group, self.holder(&service.group)?);
-        let place = self.catalog.active(group).position(|other| other.name == service.name)?;
-        let node =
-            self.others_for(group, owner).find(|node| self.fit(*node, group) > place && self.fit(owner, group) <= place)?;
+        let place = self
+            .catalog
+            .active(group)
+            .position(|other| other.name == service.name)?;
+        let node = self
+            .others_for(group, owner)
+            .find(|node| self.fit(*node, group) > place && self.fit(owner, group) <= place)?;
         Some(node_name(&self.config, node))
     }
 
     /// Finds a node that has an address of a service in its own settings.
     pub(crate) fn taken_address(&self, service: &Service) -> Option<Problem> {
-        let (node, ip) =
-            self.offers.iter().find_map(|(node, offer)| Some((*node, offer.means.findings(service)?.taken.first()?)))?;
+        let (node, ip) = self.offers.iter().find_map(|(node, offer)| {
+            Some((*node, offer.means.findings(service)?.taken.first()?))
+        })?;
         let node = node_name(&self.config, node);
-        let what =
-            format!("node {node} has the address {ip} of service {} in its own settings, so clients may reach it", service.name);
-        let action = format!("remove the address on {node}, and whatever has set it, such as keepalived");
-        Some(Problem { code: "address_not_free".into(), level: Level::Warning, what, action })
+        let what = format!(
+            "node {node} has the address {ip} of service {} in its own settings, so clients may \
+             reach it",
+            service.name
+        );
+        let action =
+            format!("remove the address on {node}, and whatever has set it, such as keepalived");
+        Some(Problem {
+            code: "address_not_free".into(),
+            level: Level::Warning,
+            what,
+            action,
+        })
     }
 
     /// Finds a node that runs a service's unit outside the cluster's control.
     pub(crate) fn stray(&self, service: &Service) -> Option<Problem> {
         let (unit, node) = (service.spec.unit.as_ref()?, self.stray_node(service)?);
-        let (may_be_own, node) = (self.means(node).holes.unguarded.contains_key(&service.name), node_name(&self.config, node));
-        let what = format!("node {node} runs the unit of service {} by itself, so two servers may share its files", service.name);
+        let (may_be_own, node) = (
+            self.means(node).holes.unguarded.contains_key(&service.name),
+            node_name(&self.config, node),
+        );
+        let what = format!(
+            "node {node} runs the unit of service {} by itself, so two servers may share its files",
+            service.name
+        );
         let action = if service.spec.fence == Fence::Waived {
-            format!("run 'pulsar ha stop {}', then 'systemctl disable --now {unit}' on {node}, and check the files", service.name)
+            format!(
+                "run 'pulsar ha stop {}', then 'systemctl disable --now {unit}' on {node}, and \
+                 check the files",
+                service.name
+            )
         } else if may_be_own {
             format!(
-                "if that is the own server of {node}, leave the node out with 'pulsar ha set {} on=…'; otherwise do not stop it in order, but run 'systemctl kill --signal=KILL {unit}' there",
+                "if that is the own server of {node}, leave the node out with 'pulsar ha set {} \
+                 on=…'; otherwise do not stop it in order, but run 'systemctl kill --signal=KILL \
+                 {unit}' there",
                 service.name
             )
         } else {
             format!(
-                "do not stop it in order, which would write to those files; if it still runs in a minute, run 'systemctl kill --signal=KILL {unit}' on {node}"
+                "do not stop it in order, which would write to those files; if it still runs in a \
+                 minute, run 'systemctl kill --signal=KILL {unit}' on {node}"
             )
         };
-        Some(Problem { code: "unit_not_managed".into(), level: Level::Bad, what, action })
+        Some(Problem {
+            code: "unit_not_managed".into(),
+            level: Level::Bad,
+            what,
+            action,
+        })
     }
 }

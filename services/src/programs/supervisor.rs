@@ -1,16 +1,19 @@
-//! The supervisor's core: it starts a resource group's services in order, checks them, restarts them, and stops them in reverse.
+//! The supervisor's core: it starts a resource group's services in order, checks them, restarts
+//! them, and stops them in reverse.
 //!
 //! Invariants:
 //! - Without a service lease, the programs are frozen, the addresses are gone, and nothing starts.
 //! - A service starts only when all before it are ready. One service starts or stops at a time.
-//! - Checks and start times count only while the cluster is calm, and while no stall holds up the service's files.
+//! - Checks and start times count only while the cluster is calm, and while no stall holds up the
+//!   service's files.
 //! - In maintenance, nothing is checked, and nothing counts as a failure.
 //! - The failure of a follower restarts no program before it, unless the node is at fault.
 
 use crate::Name;
 use crate::checkpoints::report;
 use crate::messages::{
-    Condition, Directive, Edition, Failures, Member, Orders, Progress, Report, RunPermission, ServiceLease, ServiceState,
+    Condition, Directive, Edition, Failures, Member, Orders, Progress, Report, RunPermission,
+    ServiceLease, ServiceState,
 };
 use crate::reason::Reason;
 use crate::spec::{Address, TIME_MAX};
@@ -28,9 +31,11 @@ const SETTLE: Duration = Duration::from_secs(1);
 const MEMORY: Duration = Duration::from_secs(600);
 /// A process that survives a kill for this long is stuck.
 pub const STUCK: Duration = Duration::from_secs(10);
-/// The longest pause after all nodes have failed. With the start itself, the attempts are less than a minute apart.
+/// The longest pause after all nodes have failed. With the start itself, the attempts are less than
+/// a minute apart.
 const PAUSE_MAX: Duration = Duration::from_secs(50);
-/// How long a supervisor waits for a daemon. The cluster has given the resource group away long before.
+/// How long a supervisor waits for a daemon. The cluster has given the resource group away long
+/// before.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The pause before the next attempt, after this many in vain.
@@ -74,14 +79,16 @@ pub enum Action {
     Thaw,
     /// Start a service, and answer with `Started` or `Exited`.
     Start(Box<Member>),
-    /// Run a check within this time, and answer with `Checked`. The flag says whether its errors belong into the log.
+    /// Run a check within this time, and answer with `Checked`. The flag says whether its errors
+    /// belong into the log.
     Check(Name, String, Duration, bool),
-    /// Start or adopt the unit of a service whose maintenance has ended, and answer with `Started` or `Exited`. The line runs
-    /// before a start.
+    /// Start or adopt the unit of a service whose maintenance has ended, and answer with `Started`
+    /// or `Exited`. The line runs before a start.
     Resume(Name, Option<String>),
     /// Give a service these addresses and no others, and answer with `Readdressed`.
     Readdress(Name, Vec<Address>),
-    /// Reload a service within this time, with this line or through systemd, and answer with `Reloaded`.
+    /// Reload a service within this time, with this line or through systemd, and answer with
+    /// `Reloaded`.
     Reload(Name, Edition, Option<String>, Duration),
     /// Ask a service to end, with this line or in the usual way, and answer with `Gone`.
     Stop(Name, Option<String>),
@@ -135,7 +142,8 @@ struct Run {
     next_addresses: Option<Vec<Address>>,
     must_end: bool,
     has_exited: bool,
-    /// Whether its program has ended during a maintenance, or has never begun. The administrator may run the unit by hand.
+    /// Whether its program has ended during a maintenance, or has never begun. The administrator
+    /// may run the unit by hand.
     is_idle: bool,
     failure: Option<Reason>,
 }
@@ -209,7 +217,8 @@ impl Supervisor {
         self.service_lease.until
     }
 
-    /// Whether the supervisor has left its machine to a shutdown, or to a failure, and runs nothing any more.
+    /// Whether the supervisor has left its machine to a shutdown, or to a failure, and runs nothing
+    /// any more.
     pub fn is_finished(&self) -> bool {
         self.has_given_up && self.runs.is_empty()
     }
@@ -225,16 +234,31 @@ impl Supervisor {
         self.take(input, &mut out);
         // Frozen programs cannot end in order, and would hold up the shutdown of the last machines.
         let is_stranded = self.is_leaving && now >= self.service_lease.until;
-        if has_crashed || is_stranded || self.without_daemon_since.is_some_and(|since| now.since(since) >= PATIENCE) {
+        if has_crashed
+            || is_stranded
+            || self
+                .without_daemon_since
+                .is_some_and(|since| now.since(since) >= PATIENCE)
+        {
             self.has_aborted = true;
             return vec![Action::Abort];
         }
         if self.is_frozen != (now >= self.service_lease.until) {
             self.is_frozen = !self.is_frozen;
-            out.insert(0, if self.is_frozen { Action::Freeze } else { Action::Thaw });
+            out.insert(
+                0,
+                if self.is_frozen {
+                    Action::Freeze
+                } else {
+                    Action::Thaw
+                },
+            );
         }
         self.watch(&mut out);
-        self.has_served |= self.runs.first().is_some_and(|run| run.phase == Phase::Ready);
+        self.has_served |= self
+            .runs
+            .first()
+            .is_some_and(|run| run.phase == Phase::Ready);
         self.doom();
         if self.is_calm() {
             self.resume(&mut out);
@@ -261,9 +285,16 @@ impl Supervisor {
                 let may_suffer = run.member.spec.dir.is_some() || self.calm - *since >= CHECK_SLOW;
                 *counts &= is_calm && !run.member.is_maintained && !(is_stalled && may_suffer);
             }
-            run.began += if is_calm && (is_stalled || run.member.is_maintained) { passed } else { Duration::ZERO };
-            // A start keeps the extra time that earlier failures have earned it, so these failures must not expire meanwhile.
-            if run.limit > run.member.spec.start_time() && matches!(run.phase, Phase::Launching | Phase::Starting) {
+            run.began += if is_calm && (is_stalled || run.member.is_maintained) {
+                passed
+            } else {
+                Duration::ZERO
+            };
+            // A start keeps the extra time that earlier failures have earned it, so these failures
+            // must not expire meanwhile.
+            if run.limit > run.member.spec.start_time()
+                && matches!(run.phase, Phase::Launching | Phase::Starting)
+            {
                 self.quiet_since = now;
             }
         }
@@ -283,13 +314,21 @@ impl Supervisor {
     fn take(&mut self, input: Input, out: &mut Vec<Action>) {
         match input {
             Input::Tick => {}
-            Input::Directive(Directive { service_lease, orders }) => {
+            Input::Directive(Directive {
+                service_lease,
+                orders,
+            }) => {
                 // A new daemon has no lease at first, and the old service lease still holds.
-                self.service_lease = ServiceLease { until: service_lease.until.max(self.service_lease.until), ..service_lease };
+                self.service_lease = ServiceLease {
+                    until: service_lease.until.max(self.service_lease.until),
+                    ..service_lease
+                };
                 self.without_daemon_since = None;
                 orders.into_iter().for_each(|orders| self.obey(orders, out));
             }
-            Input::DaemonGone => self.without_daemon_since = self.without_daemon_since.or(Some(self.now)),
+            Input::DaemonGone => {
+                self.without_daemon_since = self.without_daemon_since.or(Some(self.now))
+            }
             Input::Leave => (self.has_given_up, self.is_leaving) = (true, true),
             Input::Started(name) => {
                 let calm = self.calm;
@@ -297,20 +336,33 @@ impl Supervisor {
                     (run.phase, run.check) = (Phase::Starting, Check::Due(calm));
                 }
             }
-            Input::Exited(name, why) if self.run(&name).is_some_and(|run| run.member.is_maintained) => {
+            Input::Exited(name, why)
+                if self.run(&name).is_some_and(|run| run.member.is_maintained) =>
+            {
                 self.run(&name).into_iter().for_each(|run| {
                     run.is_idle = true;
-                    run.phase = if run.phase == Phase::Launching { Phase::Starting } else { run.phase };
+                    run.phase = if run.phase == Phase::Launching {
+                        Phase::Starting
+                    } else {
+                        run.phase
+                    };
                 });
-                out.push(Action::Note(name.clone(), format!("{name} {why}, during its maintenance")));
+                out.push(Action::Note(
+                    name.clone(),
+                    format!("{name} {why}, during its maintenance"),
+                ));
             }
             Input::Exited(name, why) => {
-                self.run(&name).into_iter().for_each(|run| run.has_exited = true);
+                self.run(&name)
+                    .into_iter()
+                    .for_each(|run| run.has_exited = true);
                 self.fail(&name, why, true, out);
             }
             Input::Unreachable(name, why) => self.fail(&name, why, false, out),
             Input::Checked(name, result) => self.checked(&name, result, out),
-            Input::Reloaded(name, edition, result) => _ = self.reloads.insert(name, (edition, result)),
+            Input::Reloaded(name, edition, result) => {
+                _ = self.reloads.insert(name, (edition, result))
+            }
             Input::Readdressed(name, result) => {
                 if let Some(run) = self.run(&name)
                     && let Some(next) = run.next_addresses.take()
@@ -327,33 +379,54 @@ impl Supervisor {
 
     fn obey(&mut self, orders: Orders, out: &mut Vec<Action>) {
         if orders.basis != self.orders.basis {
-            (self.failures, self.struck_at, self.paused_until) = (Failures::default(), None, self.now);
+            (self.failures, self.struck_at, self.paused_until) =
+                (Failures::default(), None, self.now);
         }
         for member in &orders.members {
-            if let Some(run) = self.run(&member.name).filter(|run| run.member.edition == member.edition) {
+            if let Some(run) = self
+                .run(&member.name)
+                .filter(|run| run.member.edition == member.edition)
+            {
                 // A program stays on the mount on which it has started.
                 let mounts = run.member.mount.as_ref().zip(member.mount.as_ref());
-                run.must_end |= mounts.is_some_and(|(used, now)| !now.all.is_empty() && !now.all.contains(&used.here));
+                run.must_end |= mounts.is_some_and(|(used, now)| {
+                    !now.all.is_empty() && !now.all.contains(&used.here)
+                });
                 if member.reload > run.member.reload && !run.must_end {
                     let (line, limit) = (member.spec.care.reload.clone(), member.spec.start_time());
-                    out.push(Action::Reload(member.name.clone(), member.reload, line, limit));
+                    out.push(Action::Reload(
+                        member.name.clone(),
+                        member.reload,
+                        line,
+                        limit,
+                    ));
                 }
-                run.member = Member { mount: run.member.mount.take(), ..member.clone() };
+                run.member = Member {
+                    mount: run.member.mount.take(),
+                    ..member.clone()
+                };
             }
         }
         self.orders = orders;
         let (members, runs) = (&self.orders.members, &self.runs);
-        self.reloads.retain(|name, _| members.iter().any(|member| member.name == *name));
+        self.reloads
+            .retain(|name, _| members.iter().any(|member| member.name == *name));
         // The last orders of a term are empty, and the record keeps its numbers.
         self.starts.retain(|name, _| {
-            members.is_empty() || members.iter().chain(runs.iter().map(|run| &run.member)).any(|m| m.name == *name)
+            members.is_empty()
+                || members
+                    .iter()
+                    .chain(runs.iter().map(|run| &run.member))
+                    .any(|m| m.name == *name)
         });
     }
 
     fn checked(&mut self, name: &Name, result: Result<(), String>, out: &mut Vec<Action>) {
         let calm = self.calm;
         let Some(run) = self.run(name) else { return };
-        let Check::Running { counts, .. } = run.check else { return };
+        let Check::Running { counts, .. } = run.check else {
+            return;
+        };
         run.is_excused = result.is_err() && !counts;
         match result {
             Ok(()) => {
@@ -365,7 +438,13 @@ impl Supervisor {
             Err(why) if counts => (run.misses, run.miss) = (run.misses + 1, Some(why)),
             Err(_) => {}
         }
-        run.check = Check::Due(calm + if run.phase == Phase::Ready { run.member.spec.check_every() } else { CHECK_EARLY });
+        run.check = Check::Due(
+            calm + if run.phase == Phase::Ready {
+                run.member.spec.check_every()
+            } else {
+                CHECK_EARLY
+            },
+        );
         if run.phase == Phase::Ready && counts && run.misses >= run.member.spec.check_misses() {
             let why = Reason::FailedChecks(format!(
                 "{} checks in a row: the last one {}",
@@ -376,27 +455,52 @@ impl Supervisor {
         }
     }
 
-    /// The first failure restarts a service, and a second one ends the term. A restart cannot help a bare address.
+    /// The first failure restarts a service, and a second one ends the term. A restart cannot help
+    /// a bare address.
     fn fail(&mut self, name: &Name, why: Reason, may_pass: bool, out: &mut Vec<Action>) {
         let has_given_up = self.has_given_up;
-        let Some(run) = self.run(name).filter(|run| !run.must_end && !has_given_up && !run.member.is_maintained) else { return };
+        let Some(run) = self
+            .run(name)
+            .filter(|run| !run.must_end && !has_given_up && !run.member.is_maintained)
+        else {
+            return;
+        };
         (run.must_end, run.failure) = (true, Some(why.clone()));
         let can_restart = may_pass && run.member.spec.has_program();
         out.push(Action::Note(name.clone(), format!("{name} {why}")));
-        // A recovery can need more time than any trial has shown, and would otherwise begin again for ever.
+        // A recovery can need more time than any trial has shown, and would otherwise begin again
+        // for ever.
         if can_restart && matches!(why, Reason::Late(_)) {
             *self.failures.late.entry(name.clone()).or_default() += 1;
         }
         let before = self.failures.last.replace((name.clone(), why));
-        self.streak = if before.is_some_and(|(last, _)| last == *name) { self.streak.saturating_add(1) } else { 1 };
+        self.streak = if before.is_some_and(|(last, _)| last == *name) {
+            self.streak.saturating_add(1)
+        } else {
+            1
+        };
         (self.failures.count, self.quiet_since) = (self.failures.count.saturating_add(1), self.now);
-        let position = self.orders.members.iter().position(|member| member.name == *name);
+        let position = self
+            .orders
+            .members
+            .iter()
+            .position(|member| member.name == *name);
         let is_from = |first: Option<usize>| first.is_some() && position >= first;
         let is_spared = may_pass && is_from(self.orders.spares_from);
-        let is_second = !is_spared && self.struck_at.replace(self.now).is_some_and(|at| self.now.since(at) < MEMORY);
-        self.has_given_up = !is_spared && (is_second || !can_restart) && !is_from(self.orders.stays_from);
+        let is_second = !is_spared
+            && self
+                .struck_at
+                .replace(self.now)
+                .is_some_and(|at| self.now.since(at) < MEMORY);
+        self.has_given_up =
+            !is_spared && (is_second || !can_restart) && !is_from(self.orders.stays_from);
         let must_pause = self.streak > 1 || is_second || !can_restart;
-        self.paused_until = self.now + if must_pause { pause_after(self.streak.saturating_sub(2)) } else { Duration::ZERO };
+        self.paused_until = self.now
+            + if must_pause {
+                pause_after(self.streak.saturating_sub(2))
+            } else {
+                Duration::ZERO
+            };
     }
 
     /// Runs the checks that are due, and enforces the time limits.
@@ -404,23 +508,37 @@ impl Supervisor {
         let (now, calm, is_calm, mut late) = (self.now, self.calm, self.is_calm(), Vec::new());
         for run in &mut self.runs {
             let (name, spec, age) = (&run.member.name, &run.member.spec, calm - run.began);
-            let has_settled = age >= run.limit || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
-            let (is_done, is_restoring) = (run.member.phase == report::Phase::Done, run.member.phase == report::Phase::Restoring);
+            let has_settled = age >= run.limit
+                || matches!(run.check, Check::Due(started) if started + SETTLE <= calm);
+            let (is_done, is_restoring) = (
+                run.member.phase == report::Phase::Done,
+                run.member.phase == report::Phase::Restoring,
+            );
             match run.phase {
                 Phase::Stopping(since) if now.since(since) >= spec.stop_time() => {
                     run.phase = Phase::Killing(now);
-                    out.push(Action::Note(name.clone(), format!("{name} has not ended within its stop time, and is killed")));
+                    out.push(Action::Note(
+                        name.clone(),
+                        format!("{name} has not ended within its stop time, and is killed"),
+                    ));
                     out.push(Action::Kill(name.clone()));
                 }
                 // The followers need their addresses too.
                 Phase::Starting if run.is_idle => run.phase = Phase::Ready,
                 Phase::Starting
-                    if is_done || !is_restoring && spec.check.is_none() && (spec.command.is_empty() || has_settled) =>
+                    if is_done
+                        || !is_restoring
+                            && spec.check.is_none()
+                            && (spec.command.is_empty() || has_settled) =>
                 {
                     run.phase = Phase::Ready;
                 }
                 Phase::Launching | Phase::Starting if age >= run.limit => {
-                    let miss = run.miss.as_ref().map(|why| format!(": its last check {why}")).unwrap_or_default();
+                    let miss = run
+                        .miss
+                        .as_ref()
+                        .map(|why| format!(": its last check {why}"))
+                        .unwrap_or_default();
                     let time = humantime::format_duration(run.limit);
                     late.push((name.clone(), Reason::Late(format!("{time}{miss}"))));
                 }
@@ -432,8 +550,13 @@ impl Supervisor {
                 && !run.is_idle
                 && !run.must_end
                 && matches!(run.check, Check::Due(at) if at <= calm);
-            if let (true, Phase::Starting | Phase::Ready, Some(line)) = (is_due, run.phase, &spec.check) {
-                run.check = Check::Running { counts: !(self.orders.stalled.contains(name) && spec.dir.is_some()), since: calm };
+            if let (true, Phase::Starting | Phase::Ready, Some(line)) =
+                (is_due, run.phase, &spec.check)
+            {
+                run.check = Check::Running {
+                    counts: !(self.orders.stalled.contains(name) && spec.dir.is_some()),
+                    since: calm,
+                };
                 // The checks of a slow start would push the program's own lines out of sight.
                 out.push(Action::Check(
                     name.clone(),
@@ -443,17 +566,29 @@ impl Supervisor {
                 ));
             }
         }
-        late.into_iter().for_each(|(name, why)| self.fail(&name, why, true, out));
+        late.into_iter()
+            .for_each(|(name, why)| self.fail(&name, why, true, out));
     }
 
-    /// Takes the programs back whose maintenance has ended, in their order. A unit that the administrator has started keeps running.
+    /// Takes the programs back whose maintenance has ended, in their order. A unit that the
+    /// administrator has started keeps running.
     fn resume(&mut self, out: &mut Vec<Action>) {
-        let is_next = |run: &&mut Run| run.awaits_resume() && run.phase == Phase::Ready && !run.must_end;
+        let is_next =
+            |run: &&mut Run| run.awaits_resume() && run.phase == Phase::Ready && !run.must_end;
         let first = self.runs.iter_mut().find(|run| !run.is_ready());
-        let Some(run) = first.filter(is_next).filter(|run| run.member.permission == RunPermission::Open) else { return };
+        let Some(run) = first
+            .filter(is_next)
+            .filter(|run| run.member.permission == RunPermission::Open)
+        else {
+            return;
+        };
         if run.member.spec.unit.is_some() {
-            (run.is_idle, run.phase, run.began, run.misses) = (false, Phase::Launching, self.calm, 0);
-            out.push(Action::Resume(run.member.name.clone(), run.member.spec.care.before_start.clone()));
+            (run.is_idle, run.phase, run.began, run.misses) =
+                (false, Phase::Launching, self.calm, 0);
+            out.push(Action::Resume(
+                run.member.name.clone(),
+                run.member.spec.care.before_start.clone(),
+            ));
         } else {
             run.must_end = true;
             self.doom();
@@ -462,10 +597,17 @@ impl Supervisor {
 
     /// Changes the addresses of the services that keep running.
     fn readdress(&mut self, out: &mut Vec<Action>) {
-        for run in self.runs.iter_mut().filter(|run| !run.must_end && !run.member.is_maintained) {
+        for run in self
+            .runs
+            .iter_mut()
+            .filter(|run| !run.must_end && !run.member.is_maintained)
+        {
             if run.next_addresses.is_none() && run.addresses != run.member.spec.ip {
                 run.next_addresses = Some(run.member.spec.ip.clone());
-                out.push(Action::Readdress(run.member.name.clone(), run.member.spec.ip.clone()));
+                out.push(Action::Readdress(
+                    run.member.name.clone(),
+                    run.member.spec.ip.clone(),
+                ));
             }
         }
     }
@@ -475,24 +617,43 @@ impl Supervisor {
         let mut is_broken = self.has_given_up;
         for member in &self.orders.members {
             is_broken |= matches!(member.permission, RunPermission::Shut(_));
-            if let Some(run) = self.runs.iter_mut().find(|run| run.member.name == member.name) {
+            if let Some(run) = self
+                .runs
+                .iter_mut()
+                .find(|run| run.member.name == member.name)
+            {
                 is_broken |= run.must_end || run.member.edition != member.edition;
                 run.must_end = is_broken;
             }
         }
         for run in &mut self.runs {
-            run.must_end |= self.orders.members.iter().all(|member| member.name != run.member.name);
+            run.must_end |= self
+                .orders
+                .members
+                .iter()
+                .all(|member| member.name != run.member.name);
         }
     }
 
     fn stop_next(&mut self, out: &mut Vec<Action>) {
-        if self.runs.iter().any(|run| matches!(run.phase, Phase::Stopping(_) | Phase::Killing(_))) {
+        if self
+            .runs
+            .iter()
+            .any(|run| matches!(run.phase, Phase::Stopping(_) | Phase::Killing(_)))
+        {
             return;
         }
-        let Some(run) = self.runs.iter_mut().rfind(|run| run.must_end) else { return };
+        let Some(run) = self.runs.iter_mut().rfind(|run| run.must_end) else {
+            return;
+        };
         let name = run.member.name.clone();
-        // A last checkpoint would keep the failure, and no daemon stores one for a service that has given up `keep`.
-        let is_plain_now = self.orders.members.iter().any(|member| member.name == name && !member.spec.is_kept());
+        // A last checkpoint would keep the failure, and no daemon stores one for a service that has
+        // given up `keep`.
+        let is_plain_now = self
+            .orders
+            .members
+            .iter()
+            .any(|member| member.name == name && !member.spec.is_kept());
         if run.has_exited || (run.failure.is_some() || is_plain_now) && run.member.spec.is_kept() {
             run.phase = Phase::Killing(self.now);
             out.push(Action::Kill(name));
@@ -507,24 +668,47 @@ impl Supervisor {
 
     /// The first service in the orders that is not ready.
     fn first_unready(&self) -> Option<&Member> {
-        let is_ready = |name: &Name| self.runs.iter().any(|run| run.member.name == *name && run.is_ready());
-        self.orders.members.iter().find(|member| !is_ready(&member.name))
+        let is_ready = |name: &Name| {
+            self.runs
+                .iter()
+                .any(|run| run.member.name == *name && run.is_ready())
+        };
+        self.orders
+            .members
+            .iter()
+            .find(|member| !is_ready(&member.name))
     }
 
     fn start_next(&mut self, out: &mut Vec<Action>) {
-        if self.has_given_up || self.now < self.paused_until || !self.is_calm() || !self.runs.iter().all(Run::is_ready) {
+        if self.has_given_up
+            || self.now < self.paused_until
+            || !self.is_calm()
+            || !self.runs.iter().all(Run::is_ready)
+        {
             return;
         }
-        let Some(member) = self.first_unready().filter(|member| member.permission == RunPermission::Open).cloned() else {
+        let Some(member) = self
+            .first_unready()
+            .filter(|member| member.permission == RunPermission::Open)
+            .cloned()
+        else {
             return;
         };
         *self.starts.entry(member.name.clone()).or_default() += 1;
         out.push(Action::Start(Box::new(member.clone())));
-        let late = [&self.orders.late, &self.failures.late].into_iter().filter_map(|late| late.get(&member.name));
-        let factor = late.fold(1, |factor: u32, count| factor.saturating_mul(2u32.saturating_pow(*count)));
+        let late = [&self.orders.late, &self.failures.late]
+            .into_iter()
+            .filter_map(|late| late.get(&member.name));
+        let factor = late.fold(1, |factor: u32, count| {
+            factor.saturating_mul(2u32.saturating_pow(*count))
+        });
         self.runs.push(Run {
             is_idle: member.is_maintained && member.spec.has_program(),
-            limit: member.spec.start_time().saturating_mul(factor).min(TIME_MAX),
+            limit: member
+                .spec
+                .start_time()
+                .saturating_mul(factor)
+                .min(TIME_MAX),
             addresses: member.spec.ip.clone(),
             next_addresses: None,
             member,
@@ -545,47 +729,92 @@ impl Supervisor {
     pub fn report(&self) -> Report {
         let ordered = self.orders.members.iter().map(|member| &member.name);
         let names = ordered.chain(self.starts.keys());
-        let Orders { term, edition, basis, .. } = self.orders;
+        let Orders {
+            term,
+            edition,
+            basis,
+            ..
+        } = self.orders;
         let progress = Progress {
             term,
             edition,
             basis,
-            members: names.map(|name| (name.clone(), self.condition(name))).collect(),
+            members: names
+                .map(|name| (name.clone(), self.condition(name)))
+                .collect(),
             failures: self.failures.clone(),
             is_steady: self.is_steady(),
             has_given_up: self.has_given_up,
             is_leaving: self.is_leaving,
             has_served: self.has_served,
             reloads: self.reloads.clone(),
-            addresses: self.runs.iter().map(|run| (run.member.name.clone(), run.addresses.clone())).collect(),
+            addresses: self
+                .runs
+                .iter()
+                .map(|run| (run.member.name.clone(), run.addresses.clone()))
+                .collect(),
             takes_care: true,
             users: BTreeMap::new(),
             usage: None,
             roster: None,
         };
-        Report { serial: self.service_lease.serial, progress }
+        Report {
+            serial: self.service_lease.serial,
+            progress,
+        }
     }
 
     fn condition(&self, name: &Name) -> Condition {
         let run = self.runs.iter().find(|run| run.member.name == *name);
         let (state, reason) = match run {
-            Some(Run { phase: Phase::Killing(since), .. }) if self.now.since(*since) >= STUCK => {
-                (ServiceState::Stuck, Reason::Unkillable)
-            }
-            Some(Run { failure: Some(why), .. }) => (ServiceState::Failing, why.clone()),
+            Some(Run {
+                phase: Phase::Killing(since),
+                ..
+            }) if self.now.since(*since) >= STUCK => (ServiceState::Stuck, Reason::Unkillable),
+            Some(Run {
+                failure: Some(why), ..
+            }) => (ServiceState::Failing, why.clone()),
             Some(Run { must_end: true, .. }) => (ServiceState::Waiting, Reason::Stopping),
-            Some(Run { phase: Phase::Launching, is_idle: true, .. }) => (ServiceState::Starting, Reason::NotReady),
-            Some(run @ Run { is_idle: true, .. }) => {
-                (ServiceState::Waiting, if run.member.is_maintained { Reason::Maintained } else { self.why_down(name) })
+            Some(Run {
+                phase: Phase::Launching,
+                is_idle: true,
+                ..
+            }) => (ServiceState::Starting, Reason::NotReady),
+            Some(run @ Run { is_idle: true, .. }) => (
+                ServiceState::Waiting,
+                if run.member.is_maintained {
+                    Reason::Maintained
+                } else {
+                    self.why_down(name)
+                },
+            ),
+            Some(run) if run.member.is_maintained => (
+                if run.phase == Phase::Ready {
+                    ServiceState::Running
+                } else {
+                    ServiceState::Starting
+                },
+                Reason::Maintained,
+            ),
+            Some(Run {
+                phase,
+                is_excused: true,
+                ..
+            }) if self.orders.stalled.contains(name) => (
+                if *phase == Phase::Ready {
+                    ServiceState::Running
+                } else {
+                    ServiceState::Starting
+                },
+                Reason::HeldUp,
+            ),
+            Some(Run {
+                phase: Phase::Ready,
+                ..
+            }) => (ServiceState::Running, Reason::None),
+            Some(run) if run.misses > 0 && !run.member.spec.has_program() => {
+                (ServiceState::Starting, Reason::FailsCheck)
             }
-            Some(run) if run.member.is_maintained => {
-                (if run.phase == Phase::Ready { ServiceState::Running } else { ServiceState::Starting }, Reason::Maintained)
-            }
-            Some(Run { phase, is_excused: true, .. }) if self.orders.stalled.contains(name) => {
-                (if *phase == Phase::Ready { ServiceState::Running } else { ServiceState::Starting }, Reason::HeldUp)
-            }
-            Some(Run { phase: Phase::Ready, .. }) => (ServiceState::Running, Reason::None),
-            Some(run) if run.misses > 0 && !run.member.spec.has_program() => (ServiceState::Starting, Reason::FailsCheck),
             Some(_) => (ServiceState::Starting, Reason::NotReady),
             None => (ServiceState::Waiting, self.why_down(name)),
         };
@@ -599,13 +828,23 @@ impl Supervisor {
     }
 
     fn why_down(&self, name: &Name) -> Reason {
-        let Some(member) = self.orders.members.iter().find(|member| member.name == *name).filter(|_| !self.has_given_up) else {
+        let Some(member) = self
+            .orders
+            .members
+            .iter()
+            .find(|member| member.name == *name)
+            .filter(|_| !self.has_given_up)
+        else {
             return Reason::Leaving;
         };
         match (&member.permission, self.first_unready()) {
             (RunPermission::Wait(why) | RunPermission::Shut(why), _) => why.clone(),
-            (RunPermission::Open, Some(first)) if first.name != *name && member.is_maintained => Reason::Maintained,
-            (RunPermission::Open, Some(first)) if first.name != *name => Reason::WaitsFor(first.name.to_string()),
+            (RunPermission::Open, Some(first)) if first.name != *name && member.is_maintained => {
+                Reason::Maintained
+            }
+            (RunPermission::Open, Some(first)) if first.name != *name => {
+                Reason::WaitsFor(first.name.to_string())
+            }
             (RunPermission::Open, _) => Reason::AboutToStart,
         }
     }

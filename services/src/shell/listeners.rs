@@ -1,4 +1,5 @@
-//! Listens for the clients of stores and troupes, and passes their connections on to the next daemon.
+//! Listens for the clients of stores and troupes, and passes their connections on to the next
+//! daemon.
 //!
 //! Invariant: the clients take at most a third of the daemon's descriptors.
 
@@ -23,7 +24,8 @@ use tokio::time::{Instant, sleep};
 
 /// The number of clients on one node.
 const CLIENTS_MAX: u64 = 10_000;
-/// The number of connections that survive a restart. systemd keeps 4,096 descriptors for the daemon.
+/// The number of connections that survive a restart. systemd keeps 4,096 descriptors for the
+/// daemon.
 const PASSED_MAX: usize = 3000;
 /// How long a restart waits for the commands that are under way.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
@@ -31,7 +33,8 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(5);
 /// A connection ends some minutes after its client's machine has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(300);
-/// The name of the file that describes the other descriptors. It changes with the encoding of a session.
+/// The name of the file that describes the other descriptors. It changes with the encoding of a
+/// session.
 const INDEX: &str = "doors-1";
 
 /// Descriptors with their names.
@@ -59,13 +62,33 @@ impl Counted {
     }
 
     async fn paused(&self) {
-        let _ = self.0.is_paused.subscribe().wait_for(|is_paused| *is_paused).await;
+        let _ = self
+            .0
+            .is_paused
+            .subscribe()
+            .wait_for(|is_paused| *is_paused)
+            .await;
     }
 
     /// Offers a socket to the next daemon. Returns if the restart has failed.
-    async fn park(&self, listen_address: &ListenAddress, session: Option<Vec<u8>>, socket: impl AsFd) {
-        self.0.parked.lock().extend(socket.as_fd().try_clone_to_owned().map(|fd| (listen_address.clone(), session, fd)));
-        let _ = self.0.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
+    async fn park(
+        &self,
+        listen_address: &ListenAddress,
+        session: Option<Vec<u8>>,
+        socket: impl AsFd,
+    ) {
+        self.0.parked.lock().extend(
+            socket
+                .as_fd()
+                .try_clone_to_owned()
+                .map(|fd| (listen_address.clone(), session, fd)),
+        );
+        let _ = self
+            .0
+            .is_paused
+            .subscribe()
+            .wait_for(|is_paused| !is_paused)
+            .await;
     }
 }
 
@@ -106,8 +129,17 @@ impl Drop for Paused {
 impl Listeners {
     pub(super) fn new() -> Listeners {
         let (sockets, last_client) = (AtomicU64::new(0), AtomicU64::new(0));
-        let shared = Arc::new(Shared { is_paused: watch::Sender::new(false), parked: Mutex::default(), sockets, last_client });
-        Listeners { shared, open: Mutex::default(), inherited: Mutex::default() }
+        let shared = Arc::new(Shared {
+            is_paused: watch::Sender::new(false),
+            parked: Mutex::default(),
+            sockets,
+            last_client,
+        });
+        Listeners {
+            shared,
+            open: Mutex::default(),
+            inherited: Mutex::default(),
+        }
     }
 
     /// Keeps the sockets of the previous daemon, until this one knows its listen addresses.
@@ -115,16 +147,24 @@ impl Listeners {
         let mut fds = BTreeMap::from_iter(fds);
         let mut read = || {
             let (mut file, mut bytes) = (File::from(fds.remove(INDEX)?), Vec::new());
-            file.rewind().and_then(|()| file.read_to_end(&mut bytes)).ok()?;
+            file.rewind()
+                .and_then(|()| file.read_to_end(&mut bytes))
+                .ok()?;
             postcard::from_bytes::<Vec<(ListenAddress, Option<Vec<u8>>)>>(&bytes).ok()
         };
         let all = read().unwrap_or_default().into_iter().enumerate();
-        let with_fd =
-            |(number, (listen_address, session))| Some((listen_address, session, fds.remove(&format!("{INDEX}-{number}"))?));
+        let with_fd = |(number, (listen_address, session))| {
+            Some((
+                listen_address,
+                session,
+                fds.remove(&format!("{INDEX}-{number}"))?,
+            ))
+        };
         *self.inherited.lock() = all.filter_map(with_fd).collect();
     }
 
-    /// Lets the clients wait, and returns their sockets for the next daemon. A client whose command takes too long is left out.
+    /// Lets the clients wait, and returns their sockets for the next daemon. A client whose command
+    /// takes too long is left out.
     ///
     /// # Errors
     /// If the description cannot be written.
@@ -142,18 +182,40 @@ impl Listeners {
         }
         sockets.sort_by_key(|(_, session, _)| session.is_some());
         sockets.truncate(PASSED_MAX);
-        let index = Vec::from_iter(sockets.iter().map(|(listen_address, session, _)| (listen_address, session)));
+        let index = Vec::from_iter(
+            sockets
+                .iter()
+                .map(|(listen_address, session, _)| (listen_address, session)),
+        );
         let mut file = File::from(memfd_create(INDEX, MFdFlags::MFD_CLOEXEC)?);
         file.write_all(&postcard::to_stdvec(&index).map_err(io::Error::other)?)?;
-        let fds = sockets.into_iter().enumerate().map(|(number, (.., fd))| (format!("{INDEX}-{number}"), fd));
-        Ok((paused, [(INDEX.into(), file.into())].into_iter().chain(fds).collect()))
+        let fds = sockets
+            .into_iter()
+            .enumerate()
+            .map(|(number, (.., fd))| (format!("{INDEX}-{number}"), fd));
+        Ok((
+            paused,
+            [(INDEX.into(), file.into())]
+                .into_iter()
+                .chain(fds)
+                .collect(),
+        ))
     }
 
     /// See [`crate::Machine::listen`].
-    pub(super) fn listen(&self, listen_addresses: &[ListenAddress], services: &Arc<Services>) -> Vec<Option<String>> {
-        let (mut open, mut inherited) = (self.open.lock(), std::mem::take(&mut *self.inherited.lock()));
+    pub(super) fn listen(
+        &self,
+        listen_addresses: &[ListenAddress],
+        services: &Arc<Services>,
+    ) -> Vec<Option<String>> {
+        let (mut open, mut inherited) = (
+            self.open.lock(),
+            std::mem::take(&mut *self.inherited.lock()),
+        );
         let is_wanted = |listen_address: &ListenAddress| {
-            listen_addresses.iter().any(|own| own == listen_address || over_ipv6(own).as_ref() == Some(listen_address))
+            listen_addresses
+                .iter()
+                .any(|own| own == listen_address || over_ipv6(own).as_ref() == Some(listen_address))
         };
         open.iter()
             .filter(|(listen_address, _)| !is_wanted(listen_address))
@@ -162,46 +224,72 @@ impl Listeners {
         let mut ensure = |listen_address: &ListenAddress| {
             if !open.contains_key(listen_address) {
                 let (mut listener, mut clients) = (None, Vec::new());
-                for (_, session, fd) in inherited.extract_if(.., |(own, ..)| own == listen_address) {
+                for (_, session, fd) in inherited.extract_if(.., |(own, ..)| own == listen_address)
+                {
                     match session {
                         None => listener = TcpListener::from_std(fd.into()).ok(),
-                        Some(bytes) => clients.extend(TcpStream::from_std(fd.into()).ok().zip(postcard::from_bytes(&bytes).ok())),
+                        Some(bytes) => clients.extend(
+                            TcpStream::from_std(fd.into())
+                                .ok()
+                                .zip(postcard::from_bytes(&bytes).ok()),
+                        ),
                     }
                 }
                 let listener = listener.map_or_else(|| bind(listen_address), Ok)?;
                 let second = listener.as_fd().try_clone_to_owned()?;
-                let task =
-                    accept(Counted::new(&self.shared), Arc::downgrade(services), listen_address.clone(), listener, clients);
-                open.insert(listen_address.clone(), Open(tokio::spawn(task).abort_handle(), second));
+                let task = accept(
+                    Counted::new(&self.shared),
+                    Arc::downgrade(services),
+                    listen_address.clone(),
+                    listener,
+                    clients,
+                );
+                open.insert(
+                    listen_address.clone(),
+                    Open(tokio::spawn(task).abort_handle(), second),
+                );
             }
             io::Result::Ok(())
         };
         // A machine may have no IPv6.
         let both = |listen_address: &ListenAddress| {
-            ensure(listen_address).map(|()| drop(over_ipv6(listen_address).as_ref().map(&mut ensure)))
+            ensure(listen_address)
+                .map(|()| drop(over_ipv6(listen_address).as_ref().map(&mut ensure)))
         };
-        listen_addresses.iter().map(both).map(|opened| opened.err().map(|error| error.to_string())).collect()
+        listen_addresses
+            .iter()
+            .map(both)
+            .map(|opened| opened.err().map(|error| error.to_string()))
+            .collect()
     }
 }
 
 /// The second address of `localhost`. Some clients try no other.
 fn over_ipv6(listen_address: &ListenAddress) -> Option<ListenAddress> {
-    (listen_address.address.ip() == Ipv4Addr::LOCALHOST)
-        .then(|| ListenAddress { address: (Ipv6Addr::LOCALHOST, listen_address.address.port()).into(), ..listen_address.clone() })
+    (listen_address.address.ip() == Ipv4Addr::LOCALHOST).then(|| ListenAddress {
+        address: (Ipv6Addr::LOCALHOST, listen_address.address.port()).into(),
+        ..listen_address.clone()
+    })
 }
 
 fn bind(listen_address: &ListenAddress) -> io::Result<TcpListener> {
-    let socket = if listen_address.address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if listen_address.address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     socket.set_reuseaddr(true)?;
     socket.bind(listen_address.address)?;
     socket.listen(1024)
 }
 
-/// Raises the limit of descriptors as far as the clients need it. Returns the number of clients that it allows.
+/// Raises the limit of descriptors as far as the clients need it. Returns the number of clients
+/// that it allows.
 fn clients_max() -> u64 {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or((1024, 1024));
     let wanted = (3 * CLIENTS_MAX).min(hard).max(soft);
-    (setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).map_or(soft, |()| wanted) / 3).min(CLIENTS_MAX)
+    (setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).map_or(soft, |()| wanted) / 3)
+        .min(CLIENTS_MAX)
 }
 
 /// Accepts the clients at an address. Their connections end with this task.
@@ -213,8 +301,18 @@ async fn accept(
     inherited: Vec<(TcpStream, Session)>,
 ) {
     let (most, mut clients, shared) = (clients_max(), JoinSet::new(), &own.0);
-    let serve = |(stream, session)| serve(Counted::new(shared), services.clone(), listen_address.clone(), stream, session);
-    inherited.into_iter().for_each(|client| _ = clients.spawn(serve(client)));
+    let serve = |(stream, session)| {
+        serve(
+            Counted::new(shared),
+            services.clone(),
+            listen_address.clone(),
+            stream,
+            session,
+        )
+    };
+    inherited
+        .into_iter()
+        .for_each(|client| _ = clients.spawn(serve(client)));
     loop {
         tokio::select! {
             biased;
@@ -242,13 +340,23 @@ async fn serve(
     mut stream: TcpStream,
     mut session: Session,
 ) {
-    let Some(services) = services.upgrade() else { return };
+    let Some(services) = services.upgrade() else {
+        return;
+    };
     loop {
         let ending = match listen_address.kind {
-            Kind::Troupe => Box::pin(services.serve_troupe(&listen_address, stream.split(), own.paused())).await,
-            _ => services.serve_store(&listen_address, &mut session, stream.split(), own.paused()).await,
+            Kind::Troupe => {
+                Box::pin(services.serve_troupe(&listen_address, stream.split(), own.paused())).await
+            }
+            _ => {
+                services
+                    .serve_store(&listen_address, &mut session, stream.split(), own.paused())
+                    .await
+            }
         };
-        let (Ending::Paused, Ok(saved)) = (ending, postcard::to_stdvec(&session)) else { return };
+        let (Ending::Paused, Ok(saved)) = (ending, postcard::to_stdvec(&session)) else {
+            return;
+        };
         own.park(&listen_address, Some(saved), &stream).await;
     }
 }

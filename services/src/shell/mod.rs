@@ -1,6 +1,7 @@
 //! The daemon's [`Linux`] machine. It joins the shells of all products.
 //!
-//! [`Listeners`] accepts the clients, `survey` looks at the machine, and `wire` carries messages to the helper processes.
+//! [`Listeners`] accepts the clients, `survey` looks at the machine, and `wire` carries messages to
+//! the helper processes.
 
 mod descriptions;
 mod listeners;
@@ -19,7 +20,10 @@ use crate::messages::Directive;
 use crate::programs::shell::guard::Guards;
 use crate::programs::shell::{addresses, cgroup, launch, log, process, program, unit, writers};
 use crate::spec::{Address, ROOT, Spec};
-use crate::{Excerpt, Findings, Guarded, Link, ListenAddress, Machine, Means, Name, Part, Rehearsal, Services, Survey};
+use crate::{
+    Excerpt, Findings, Guarded, Link, ListenAddress, Machine, Means, Name, Part, Rehearsal,
+    Services, Survey,
+};
 use cluster::{BoxFuture, Cluster};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -36,7 +40,8 @@ use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-/// The name of a supervisor's process. It must not contain "pulsard", or `pkill pulsard` would end the supervisors as well.
+/// The name of a supervisor's process. It must not contain "pulsard", or `pkill pulsard` would end
+/// the supervisors as well.
 pub(crate) const SUPERVISOR: &str = "pulsar-keeper";
 /// This path leads to the running program, even if an upgrade has replaced its file.
 pub(crate) const OWN_PROGRAM: &str = "/proc/self/exe";
@@ -45,8 +50,8 @@ const START_TIME_MAX: Duration = Duration::from_secs(20);
 /// The pause between two attempts to reach it.
 const POLL: Duration = Duration::from_millis(10);
 
-/// Runs a supervisor or another helper, if the first argument of this process names one. systemd cannot give a program another
-/// name.
+/// Runs a supervisor or another helper, if the first argument of this process names one. systemd
+/// cannot give a program another name.
 pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
     let ended = match args {
         [_, role, setup] if role == SUPERVISOR => process::main(setup),
@@ -56,7 +61,11 @@ pub fn main_of(args: &[OsString]) -> Option<ExitCode> {
         [_, role] if role == crate::kv::shell::NAME => crate::kv::shell::main(),
         _ => return None,
     };
-    Some(ended.inspect_err(|error| eprintln!("pulsar: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+    Some(
+        ended
+            .inspect_err(|error| eprintln!("pulsar: {error}"))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS),
+    )
 }
 
 /// Adds the failed step to an error.
@@ -66,8 +75,16 @@ pub(crate) fn failed(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> 
 
 /// Returns the output of a tool that has ended, or else the first line of its complaint.
 pub(crate) fn printed_by(tool: &str, output: std::process::Output) -> io::Result<Vec<u8>> {
-    let complaint = String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned();
-    if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(format!("{tool} says: {complaint}"))) }
+    let complaint = String::from_utf8_lossy(&output.stderr)
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .to_owned();
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        Err(io::Error::other(format!("{tool} says: {complaint}")))
+    }
 }
 
 /// A node's settings that concern its supervisors.
@@ -116,7 +133,14 @@ pub struct Linux {
 impl Linux {
     /// A machine that allows no user yet.
     pub fn new(site: Site, cluster: Arc<dyn Cluster>, mounts: ListMounts) -> Linux {
-        Linux { guards: Guards::new(site.clone()), site, cluster, mounts, means: Mutex::default(), listeners: Listeners::new() }
+        Linux {
+            guards: Guards::new(site.clone()),
+            site,
+            cluster,
+            mounts,
+            means: Mutex::default(),
+            listeners: Listeners::new(),
+        }
     }
 
     /// Sets the users as whom this machine runs programs.
@@ -124,21 +148,40 @@ impl Linux {
         let obstacle = if allowed.is_empty() {
             None
         } else {
-            cgroup::check().err().map(|error| format!("cannot make control groups: {error}"))
+            cgroup::check()
+                .err()
+                .map(|error| format!("cannot make control groups: {error}"))
         };
-        let (has_systemd, memory_bytes) = (unit::has_systemd(), nix::sys::sysinfo::sysinfo().ok().map(|own| own.ram_total()));
-        *self.means.lock() = Means { allowed, obstacle, has_systemd, has_guards: true, memory_bytes, ..Means::default() };
+        let (has_systemd, memory_bytes) = (
+            unit::has_systemd(),
+            nix::sys::sysinfo::sysinfo().ok().map(|own| own.ram_total()),
+        );
+        *self.means.lock() = Means {
+            allowed,
+            obstacle,
+            has_systemd,
+            has_guards: true,
+            memory_bytes,
+            ..Means::default()
+        };
     }
 
     async fn launch(&self, group: &Name) -> io::Result<Link> {
         self.site.supervisors.create()?;
-        let unit = self
-            .site
-            .is_unit
-            .then(|| format!("{SUPERVISOR}-{group}-{}.service", wire::boot_time().0 / 1_000_000).replace('@', ":"));
+        let unit = self.site.is_unit.then(|| {
+            format!(
+                "{SUPERVISOR}-{group}-{}.service",
+                wire::boot_time().0 / 1_000_000
+            )
+            .replace('@', ":")
+        });
         let start_by = wire::boot_time() + START_TIME_MAX * 3 / 4;
-        let setup =
-            serde_json::to_string(&Setup { group: group.clone(), site: self.site.clone(), unit: unit.clone(), start_by })?;
+        let setup = serde_json::to_string(&Setup {
+            group: group.clone(),
+            site: self.site.clone(),
+            unit: unit.clone(),
+            start_by,
+        })?;
         let mut command = match &unit {
             Some(unit) => unit::supervisor_command(unit, group, &(self.mounts)().0, &setup),
             None => {
@@ -147,10 +190,18 @@ impl Linux {
                 command
             }
         };
-        let status =
-            command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await?;
+        let status = command
+            .env_remove("NOTIFY_SOCKET")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .status()
+            .await?;
         if !status.success() {
-            return Err(io::Error::other(format!("its start {}; see the daemon's log", program::describe(status))));
+            return Err(io::Error::other(format!(
+                "its start {}; see the daemon's log",
+                program::describe(status)
+            )));
         }
         loop {
             match self.reach(group).await {
@@ -163,26 +214,37 @@ impl Linux {
     async fn reach(&self, group: &Name) -> io::Result<Link> {
         let (path, _directory) = self.site.supervisors.socket(group)?;
         let cluster = self.cluster.clone();
-        // Each process adds the pauses of a virtual machine to its own clock. Reading the shared one first can only shorten a
-        // service lease.
+        // Each process adds the pauses of a virtual machine to its own clock. Reading the shared
+        // one first can only shorten a service lease.
         let translate = move |directive: &mut Directive| {
-            directive.service_lease.until = wire::boot_time() + directive.service_lease.until.since(cluster.now());
+            directive.service_lease.until =
+                wire::boot_time() + directive.service_lease.until.since(cluster.now());
         };
         let (directives, reports) = wire::open(UnixStream::connect(path).await?, translate);
-        Ok(Link { directives, reports })
+        Ok(Link {
+            directives,
+            reports,
+        })
     }
 }
 
 impl Machine for Linux {
     fn means(&self) -> Means {
         let (mounts, awaits_mounts) = (self.mounts)();
-        Means { mounts, awaits_mounts, holes: self.guards.holes(), ..self.means.lock().clone() }
+        Means {
+            mounts,
+            awaits_mounts,
+            holes: self.guards.holes(),
+            ..self.means.lock().clone()
+        }
     }
 
     fn survey(&self, specs: Vec<Spec>, libraries: BTreeSet<String>) -> BoxFuture<'_, Survey> {
         let supervisors = self.site.supervisors.clone();
         Box::pin(async move {
-            spawn_blocking(move || survey::survey(&specs, libraries, || supervisors.units())).await.unwrap_or_default()
+            spawn_blocking(move || survey::survey(&specs, libraries, || supervisors.units()))
+                .await
+                .unwrap_or_default()
         })
     }
 
@@ -199,20 +261,36 @@ impl Machine for Linux {
     }
 
     fn unfenceable(&self, units: Vec<String>) -> BoxFuture<'_, BTreeMap<String, String>> {
-        Box::pin(async move { spawn_blocking(move || unit::unfenceable(units)).await.unwrap_or_default() })
+        Box::pin(async move {
+            spawn_blocking(move || unit::unfenceable(units))
+                .await
+                .unwrap_or_default()
+        })
     }
 
     fn outsider(&self, unit: Option<String>, dirs: Vec<PathBuf>) -> BoxFuture<'_, Option<String>> {
         let supervisors = self.site.supervisors.clone();
-        Box::pin(async move { spawn_blocking(move || writers::outsider(&supervisors, unit.as_deref(), &dirs)).await.ok()? })
+        Box::pin(async move {
+            spawn_blocking(move || writers::outsider(&supervisors, unit.as_deref(), &dirs))
+                .await
+                .ok()?
+        })
     }
 
     fn probe(&self, wanted: Vec<Address>) -> BoxFuture<'_, Vec<(IpAddr, String)>> {
         let own = self.site.address;
-        Box::pin(async move { spawn_blocking(move || addresses::probe(&wanted, own)).await.unwrap_or_default() })
+        Box::pin(async move {
+            spawn_blocking(move || addresses::probe(&wanted, own))
+                .await
+                .unwrap_or_default()
+        })
     }
 
-    fn listen(&self, listen_addresses: &[ListenAddress], services: &Arc<Services>) -> Vec<Option<String>> {
+    fn listen(
+        &self,
+        listen_addresses: &[ListenAddress],
+        services: &Arc<Services>,
+    ) -> Vec<Option<String>> {
         self.listeners.listen(listen_addresses, services)
     }
 
@@ -224,7 +302,9 @@ impl Machine for Linux {
         let dir = self.site.logs.clone();
         Box::pin(async move {
             let saved = spawn_blocking(move || descriptions::save(&dir, &text)).await;
-            saved.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
+            saved
+                .unwrap_or_else(|error| Err(error.into()))
+                .map_err(|error| error.to_string())
         })
     }
 
@@ -236,11 +316,16 @@ impl Machine for Linux {
         let group = group.clone();
         Box::pin(async move {
             let started = timeout(START_TIME_MAX, self.launch(&group)).await;
-            started.unwrap_or_else(|_| Err(io::Error::other("it does not start"))).map_err(|error| {
-                let (path, line) = (log::path(&self.site.logs, &group), log::note(&format!("{group} has no keeper: {error}")));
-                spawn_blocking(move || log::append(&path, line.as_bytes()));
-                error.to_string()
-            })
+            started
+                .unwrap_or_else(|_| Err(io::Error::other("it does not start")))
+                .map_err(|error| {
+                    let (path, line) = (
+                        log::path(&self.site.logs, &group),
+                        log::note(&format!("{group} has no keeper: {error}")),
+                    );
+                    spawn_blocking(move || log::append(&path, line.as_bytes()));
+                    error.to_string()
+                })
         })
     }
 
@@ -263,11 +348,19 @@ impl Machine for Linux {
 
     fn clear(&self, group: &Name) -> BoxFuture<'_, bool> {
         let (supervisors, group) = (self.site.supervisors.clone(), group.clone());
-        Box::pin(async move { spawn_blocking(move || supervisors.clear(&group)).await.unwrap_or(false) })
+        Box::pin(async move {
+            spawn_blocking(move || supervisors.clear(&group))
+                .await
+                .unwrap_or(false)
+        })
     }
 
     fn log(&self, service: &Name, part: Part) -> BoxFuture<'_, Excerpt> {
         let path = log::path(&self.site.logs, service);
-        Box::pin(async move { spawn_blocking(move || log::read(&path, part).unwrap_or_default()).await.unwrap_or_default() })
+        Box::pin(async move {
+            spawn_blocking(move || log::read(&path, part).unwrap_or_default())
+                .await
+                .unwrap_or_default()
+        })
     }
 }

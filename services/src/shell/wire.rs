@@ -1,7 +1,8 @@
-//! Carries the messages between the daemon and its helpers. A supervisor gets lines of JSON, and the others frames with a length.
+//! Carries the messages between the daemon and its helpers. A supervisor gets lines of JSON, and
+//! the others frames with a length.
 //!
-//! Invariant: neither a daemon nor a supervisor ever waits for the other. Each has a queue, and drops a message that does not
-//! fit.
+//! Invariant: neither a daemon nor a supervisor ever waits for the other. Each has a queue, and
+//! drops a message that does not fit.
 
 use crate::checkpoints::shim::Pipe;
 use cluster::Instant;
@@ -19,10 +20,14 @@ const FRAME_BYTES_MAX: u32 = 256 << 20;
 
 /// The clock that all processes of this machine share.
 pub(crate) fn boot_time() -> Instant {
-    Instant(0) + nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
+    Instant(0)
+        + nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME)
+            .map(Duration::from)
+            .unwrap_or_default()
 }
 
-/// Turns a socket into two queues. The socket closes when they are dropped. `prepare` changes each message before it leaves.
+/// Turns a socket into two queues. The socket closes when they are dropped. `prepare` changes each
+/// message before it leaves.
 pub(crate) fn open<Out, In>(
     socket: UnixStream,
     prepare: impl Fn(&mut Out) + Send + 'static,
@@ -31,12 +36,15 @@ where
     Out: Serialize + Send + 'static,
     In: DeserializeOwned + Send + 'static,
 {
-    let ((sender, mut outgoing), (incoming, receiver)) = (mpsc::channel::<Out>(QUEUED_MAX), mpsc::channel(QUEUED_MAX));
+    let ((sender, mut outgoing), (incoming, receiver)) =
+        (mpsc::channel::<Out>(QUEUED_MAX), mpsc::channel(QUEUED_MAX));
     let (reader, mut writer) = socket.into_split();
     tokio::spawn(async move {
         while let Some(mut message) = outgoing.recv().await {
             prepare(&mut message);
-            let Ok(line) = serde_json::to_string(&message) else { return };
+            let Ok(line) = serde_json::to_string(&message) else {
+                return;
+            };
             if writer.write_all((line + "\n").as_bytes()).await.is_err() {
                 return;
             }
@@ -45,7 +53,9 @@ where
     tokio::spawn(async move {
         let mut lines = BufReader::new(reader).lines();
         while let Ok(Some(line)) = lines.next_line().await {
-            let Ok(message) = serde_json::from_str(&line) else { return };
+            let Ok(message) = serde_json::from_str(&line) else {
+                return;
+            };
             if incoming.send(message).await.is_err() {
                 return;
             }
@@ -69,7 +79,9 @@ pub(crate) fn read_frame<T: DeserializeOwned>(reader: &mut impl io::Read) -> io:
     postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
-pub(crate) async fn receive_frame<T: DeserializeOwned>(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<T> {
+pub(crate) async fn receive_frame<T: DeserializeOwned>(
+    reader: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
     let length = Some(reader.read_u32_le().await?).filter(|length| *length <= FRAME_BYTES_MAX);
     let mut bytes = vec![0; length.ok_or(io::ErrorKind::InvalidData)? as usize];
     reader.read_exact(&mut bytes).await?;
@@ -78,7 +90,8 @@ pub(crate) async fn receive_frame<T: DeserializeOwned>(reader: &mut (impl AsyncR
 
 /// Turns a shim's socket into two short queues. The socket closes when they are dropped.
 pub(super) fn pipe(socket: UnixStream) -> Pipe {
-    let ((to, mut outgoing), (incoming, from), (reader, mut writer)) = (mpsc::channel(1), mpsc::channel(1), socket.into_split());
+    let ((to, mut outgoing), (incoming, from), (reader, mut writer)) =
+        (mpsc::channel(1), mpsc::channel(1), socket.into_split());
     tokio::spawn(async move {
         while let Some(Ok(frame)) = outgoing.recv().await.map(|message| frame(&message))
             && writer.write_all(&frame).await.is_ok()

@@ -1,6 +1,8 @@
-//! The options with which an administrator tunes the care of a service: its check, its own commands, and its neighbours.
+//! The options with which an administrator tunes the care of a service: its check, its own
+//! commands, and its neighbours.
 //!
-//! Invariant: an option that is not set leaves no key in the stored description, and an older supervisor may run such a service.
+//! Invariant: an option that is not set leaves no key in the stored description, and an older
+//! supervisor may run such a service.
 
 use super::{Kind, Mistake, Spec, TIME_MAX};
 use crate::Name;
@@ -9,7 +11,8 @@ use std::time::Duration;
 
 /// The default of `check_every`.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// The same for a service that has only addresses. Its move restarts nothing, so it may come sooner.
+/// The same for a service that has only addresses. Its move restarts nothing, so it may come
+/// sooner.
 const ADDRESS_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The default of `check_timeout`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,14 +65,21 @@ impl Care {
             ("dir", !self.more_dirs.is_empty()),
             ("apart", !self.apart.is_empty()),
         ];
-        keys.into_iter().find_map(|(key, is_set)| is_set.then_some(key))
+        keys.into_iter()
+            .find_map(|(key, is_set)| is_set.then_some(key))
     }
 }
 
 impl Spec {
     /// The pause between two checks.
     pub fn check_every(&self) -> Duration {
-        self.care.check_every.unwrap_or(if self.has_program() || self.ip.is_empty() { CHECK_EVERY } else { ADDRESS_CHECK_EVERY })
+        self.care
+            .check_every
+            .unwrap_or(if self.has_program() || self.ip.is_empty() {
+                CHECK_EVERY
+            } else {
+                ADDRESS_CHECK_EVERY
+            })
     }
 
     /// How long a check may take.
@@ -95,35 +105,68 @@ impl Spec {
 
     pub(super) fn check_care(&self) -> Result<(), Mistake> {
         let care = &self.care;
-        let Some(first) = care.first_key() else { return Ok(()) };
+        let Some(first) = care.first_key() else {
+            return Ok(());
+        };
         let refuse = |key, text: &str| Err(Mistake::new(key, text));
         if self.kind() != Kind::Service {
-            return refuse(first, &format!("a {} takes no such value for {first}", self.kind()));
+            return refuse(
+                first,
+                &format!("a {} takes no such value for {first}", self.kind()),
+            );
         }
         if self.check.is_none() && first.starts_with("check_") {
             return refuse(first, &format!("{first} needs a check"));
         }
-        for (key, time) in [("check_every", care.check_every), ("check_timeout", care.check_timeout)] {
+        for (key, time) in [
+            ("check_every", care.check_every),
+            ("check_timeout", care.check_timeout),
+        ] {
             if time.is_some_and(|time| !(CHECK_TIME_MIN..=TIME_MAX).contains(&time)) {
-                return refuse(key, &format!("the time of {key} must be at least 0.1s, and at most a day"));
+                return refuse(
+                    key,
+                    &format!("the time of {key} must be at least 0.1s, and at most a day"),
+                );
             }
         }
-        for (key, line) in [("before_start", &care.before_start), ("stop", &care.stop), ("reload", &care.reload)] {
-            if line.as_ref().is_some_and(|line| line.trim().is_empty() || line.contains('\0')) {
-                return refuse(key, &format!("{key} takes a line for the shell, without the character NUL"));
+        for (key, line) in [
+            ("before_start", &care.before_start),
+            ("stop", &care.stop),
+            ("reload", &care.reload),
+        ] {
+            if line
+                .as_ref()
+                .is_some_and(|line| line.trim().is_empty() || line.contains('\0'))
+            {
+                return refuse(
+                    key,
+                    &format!("{key} takes a line for the shell, without the character NUL"),
+                );
             }
             if line.is_some() && key != "before_start" && self.is_kept() {
-                return refuse(key, &format!("{key} cannot reach a program with checkpoints, which has its own process ids"));
+                return refuse(
+                    key,
+                    &format!(
+                        "{key} cannot reach a program with checkpoints, which has its own process \
+                         ids"
+                    ),
+                );
             }
         }
         if care.check_misses == Some(0) {
             refuse("check_misses", "check_misses must be at least 1")
         } else if care.stop.is_some() && self.command.is_empty() {
-            refuse("stop", "stop needs a command to end; a unit has ExecStop= for that")
+            refuse(
+                "stop",
+                "stop needs a command to end; a unit has ExecStop= for that",
+            )
         } else if !care.more_dirs.is_empty() && (self.is_kept() || self.dir.is_none()) {
             refuse("dir", "a checkpoint holds only one directory")
         } else if self.dirs().count() > DIRS_MAX {
-            refuse("dir", &format!("a service can have at most {DIRS_MAX} directories"))
+            refuse(
+                "dir",
+                &format!("a service can have at most {DIRS_MAX} directories"),
+            )
         } else {
             Ok(())
         }

@@ -25,14 +25,18 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// Gives all parts of a troupe this command.
 fn set_command(catalog: &mut Catalog, name: &Name, command: &[String]) {
-    let parts = catalog.services.iter_mut().filter(|part| part.name.whole() == *name);
+    let parts = catalog
+        .services
+        .iter_mut()
+        .filter(|part| part.name.whole() == *name);
     parts.for_each(|part| part.spec.command = command.into());
 }
 
 impl World {
     /// Whether a troupe that is stuck may be trying a new program.
     pub(crate) fn may_renew(&self, leader: &Service) -> bool {
-        self.roster(leader).is_some_and(|roster| roster.calls > 0 && roster.refused.is_none())
+        self.roster(leader)
+            .is_some_and(|roster| roster.calls > 0 && roster.refused.is_none())
     }
 
     /// Says why a troupe has refused the program that the catalog names.
@@ -47,15 +51,35 @@ impl Services {
     pub(crate) async fn admit_log_limits(&self, before: &Catalog, next: &Catalog) -> Outcome<()> {
         let is_chosen = |new: &&Service| {
             let old = before.get(&new.name).and_then(|old| old.spec.max_log());
-            new.spec.max_log().is_some_and(|bytes| bytes != old.unwrap_or(super::spec::LOG_BYTES))
+            new.spec
+                .max_log()
+                .is_some_and(|bytes| bytes != old.unwrap_or(super::spec::LOG_BYTES))
         };
-        let Some(Service { name, .. }) = next.wholes().find(is_chosen) else { return Ok(()) };
-        self.node.require(Level::HOLDS).await.context(|| format!("troupe {name} cannot have max_log yet"))
+        let Some(Service { name, .. }) = next.wholes().find(is_chosen) else {
+            return Ok(());
+        };
+        self.node
+            .require(Level::HOLDS)
+            .await
+            .context(|| format!("troupe {name} cannot have max_log yet"))
     }
 
-    pub(crate) async fn call(&self, name: &Name, call: &Call, answers: &Answers) -> Outcome<String> {
+    pub(crate) async fn call(
+        &self,
+        name: &Name,
+        call: &Call,
+        answers: &Answers,
+    ) -> Outcome<String> {
         // An election may need several rounds, and a caller must only wait for it.
-        let born = find_as(&self.look_unless_alone_for(self.timing.absent).await?.catalog, name, Kind::Troupe)?.born;
+        let born = find_as(
+            &self
+                .look_unless_alone_for(self.timing.absent)
+                .await?
+                .catalog,
+            name,
+            Kind::Troupe,
+        )?
+        .born;
         let mut answer = std::pin::pin!(self.call_troupe(name, born, call, PATIENCE));
         loop {
             tokio::select! {
@@ -85,43 +109,104 @@ impl Services {
         accepts_loss: bool,
         answers: &Answers,
     ) -> Outcome<String> {
-        let (old, own) = (find_as(&self.look().await?.catalog, &name, Kind::Troupe)?.clone(), name.clone());
+        let (old, own) = (
+            find_as(&self.look().await?.catalog, &name, Kind::Troupe)?.clone(),
+            name.clone(),
+        );
         let change: Change = Box::new(move |_, catalog| {
-            let (spec, edition) = (find_as(catalog, &own, Kind::Troupe)?.spec.clone(), catalog.edition);
-            let spec = if command.is_empty() { spec } else { Spec { command: command.clone(), ..spec } };
-            let spec = spec.complete().map_err(|mistake| Failure::new(format!("troupe {own}: {}", mistake.text)))?;
+            let (spec, edition) = (
+                find_as(catalog, &own, Kind::Troupe)?.spec.clone(),
+                catalog.edition,
+            );
+            let spec = if command.is_empty() {
+                spec
+            } else {
+                Spec {
+                    command: command.clone(),
+                    ..spec
+                }
+            };
+            let spec = spec
+                .complete()
+                .map_err(|mistake| Failure::new(format!("troupe {own}: {}", mistake.text)))?;
             set_command(catalog, &own, &spec.command);
             let leader = catalog.get_mut(&own).into_iter();
             leader.for_each(|leader| {
-                (leader.edition, leader.excused) = (edition, if accepts_loss { edition } else { leader.excused })
+                (leader.edition, leader.excused) = (
+                    edition,
+                    if accepts_loss {
+                        edition
+                    } else {
+                        leader.excused
+                    },
+                )
             });
             Ok(())
         });
-        let new = find_as(&self.edit(change, answers).await?.catalog, &name, Kind::Troupe)?.edition;
+        let new = find_as(
+            &self.edit(change, answers).await?.catalog,
+            &name,
+            Kind::Troupe,
+        )?
+        .edition;
         match self.renew_or_undo(old, new, answers).await? {
             Some(refusal) => Err(Failure::new(refusal)),
             None => Ok(format!("all members of {name} run anew")),
         }
     }
 
-    /// Waits for each troupe with members that has got a new program since `before`. Fails if any has refused that.
-    pub(crate) async fn renew_troupes(self: &Arc<Self>, before: &World, now: &Catalog, answers: &Answers) -> Outcome<()> {
+    /// Waits for each troupe with members that has got a new program since `before`. Fails if any
+    /// has refused that.
+    pub(crate) async fn renew_troupes(
+        self: &Arc<Self>,
+        before: &World,
+        now: &Catalog,
+        answers: &Answers,
+    ) -> Outcome<()> {
         let mut failures = Vec::new();
-        let has_members = |roster: &Roster| roster.members.iter().any(|(standing, _)| *standing != Standing::Absent);
-        for old in Vec::from_iter(before.catalog.wholes().filter(|old| before.roster(old).is_some_and(has_members))) {
-            if let Some(new) = now.get(&old.name).filter(|new| new.born == old.born && new.edition != old.edition) {
+        let has_members = |roster: &Roster| {
+            roster
+                .members
+                .iter()
+                .any(|(standing, _)| *standing != Standing::Absent)
+        };
+        for old in Vec::from_iter(
+            before
+                .catalog
+                .wholes()
+                .filter(|old| before.roster(old).is_some_and(has_members)),
+        ) {
+            if let Some(new) = now
+                .get(&old.name)
+                .filter(|new| new.born == old.born && new.edition != old.edition)
+            {
                 let refusal = self.renew_or_undo(old.clone(), new.edition, answers).await;
                 failures.extend(refusal.unwrap_or_else(|error| Some(error.message)));
             }
         }
-        if failures.is_empty() { Ok(()) } else { Err(Failure::new(failures.join("\n"))) }
+        if failures.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::new(failures.join("\n")))
+        }
     }
 
-    /// Waits until a troupe runs the edition `new`. If it refuses that, the catalog names its old program again, and the result says why.
-    async fn renew_or_undo(self: &Arc<Self>, old: Service, new: Edition, answers: &Answers) -> Outcome<Option<String>> {
-        let Some(refusal) = self.until_renewed(&old.name, answers).await? else { return Ok(None) };
+    /// Waits until a troupe runs the edition `new`. If it refuses that, the catalog names its old
+    /// program again, and the result says why.
+    async fn renew_or_undo(
+        self: &Arc<Self>,
+        old: Service,
+        new: Edition,
+        answers: &Answers,
+    ) -> Outcome<Option<String>> {
+        let Some(refusal) = self.until_renewed(&old.name, answers).await? else {
+            return Ok(None);
+        };
         let change: Change = Box::new(move |_, catalog| {
-            if let Some(leader) = catalog.get_mut(&old.name).filter(|leader| leader.edition == new) {
+            if let Some(leader) = catalog
+                .get_mut(&old.name)
+                .filter(|leader| leader.edition == new)
+            {
                 leader.edition = old.edition;
                 set_command(catalog, &old.name, &old.spec.command);
             }
@@ -130,17 +215,30 @@ impl Services {
         self.edit(change, answers).await.map(|_| Some(refusal))
     }
 
-    /// Waits until all members of a troupe run its newest version. Returns why the troupe has refused that.
-    pub(crate) async fn until_renewed(&self, name: &Name, answers: &Answers) -> Outcome<Option<String>> {
+    /// Waits until all members of a troupe run its newest version. Returns why the troupe has
+    /// refused that.
+    pub(crate) async fn until_renewed(
+        &self,
+        name: &Name,
+        answers: &Answers,
+    ) -> Outcome<Option<String>> {
         let (mut seen, mut advanced, mut told) = (Vec::new(), Instant::now(), Instant::now());
         loop {
             let world = self.look().await?;
-            let Some(leader) = world.catalog.get(name).filter(|own| own.kind() == GroupKind::Leader) else { return Ok(None) };
+            let Some(leader) = world
+                .catalog
+                .get(name)
+                .filter(|own| own.kind() == GroupKind::Leader)
+            else {
+                return Ok(None);
+            };
             let is_present = |((standing, _), part): (&(Standing, u64), &Service)| {
                 *standing != Standing::Absent || world.holder(&part.group).is_none()
             };
-            let has_arrived =
-                world.is_ready(name) || world.live(name).is_some_and(|record| record.progress.basis == leader.edition);
+            let has_arrived = world.is_ready(name)
+                || world
+                    .live(name)
+                    .is_some_and(|record| record.progress.basis == leader.edition);
             if let Some(refusal) = world.refusal(leader).filter(|_| has_arrived) {
                 return Ok(Some(refusal));
             }
@@ -148,7 +246,11 @@ impl Services {
                 Some(roster)
                     if roster.version == Some(leader.edition)
                         && roster.has_majority
-                        && roster.members.iter().zip(world.catalog.parts(name).skip(1)).all(is_present) =>
+                        && roster
+                            .members
+                            .iter()
+                            .zip(world.catalog.parts(name).skip(1))
+                            .all(is_present) =>
                 {
                     return Ok(None);
                 }
@@ -161,8 +263,15 @@ impl Services {
                             .map(|(_, applied)| *applied),
                     );
                     if told.elapsed() >= LOOK.1 {
-                        let (text, done) = (format!("a member of {name} replays the log"), lagging.first().copied().unwrap_or(0));
-                        let _ = answers.try_send(Answer::Progress { text, done, total: roster.calls });
+                        let (text, done) = (
+                            format!("a member of {name} replays the log"),
+                            lagging.first().copied().unwrap_or(0),
+                        );
+                        let _ = answers.try_send(Answer::Progress {
+                            text,
+                            done,
+                            total: roster.calls,
+                        });
                         told = Instant::now();
                     }
                     if std::mem::replace(&mut seen, lagging) != seen && roster.failure.is_none() {
@@ -174,10 +283,15 @@ impl Services {
             if advanced.elapsed() >= IDLE_MAX {
                 let status = world.status_of(leader);
                 if status.state == ServiceState::Stuck {
-                    return Err(Failure::new(format!("troupe {name} {}; see 'pulsar troupe logs {name}'", status.reason)));
+                    return Err(Failure::new(format!(
+                        "troupe {name} {}; see 'pulsar troupe logs {name}'",
+                        status.reason
+                    )));
                 }
                 return Err(Failure::new(format!(
-                    "the members of {name} make no progress, and the change stays ordered; it needs a majority beside the member that restarts; see 'pulsar troupe status {name}'"
+                    "the members of {name} make no progress, and the change stays ordered; it \
+                     needs a majority beside the member that restarts; see 'pulsar troupe status \
+                     {name}'"
                 )));
             }
             sleep(LOOK.0).await;

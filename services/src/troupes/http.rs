@@ -31,36 +31,56 @@ fn judge(
     password: Option<&PasswordHash>,
 ) -> Result<Admitted, Response> {
     let header = |name: &str| http::values(request, name).next();
-    let says = |name, word: &str| header(name).is_some_and(|value| value.eq_ignore_ascii_case(word.as_bytes()));
+    let says = |name, word: &str| {
+        header(name).is_some_and(|value| value.eq_ignore_ascii_case(word.as_bytes()))
+    };
     let token = header("authorization")
         .and_then(|value| value.split_at_checked(7))
         .filter(|(kind, _)| kind.eq_ignore_ascii_case(b"bearer "));
     if header("origin").is_some() {
         return Err(refuse("403 Forbidden", "web pages may not call a troupe"));
     }
-    if password.is_some_and(|hash| token.is_none_or(|(_, token)| *hash != PasswordHash::new(listen_address.name.as_str(), token)))
-    {
+    if password.is_some_and(|hash| {
+        token.is_none_or(|(_, token)| {
+            *hash != PasswordHash::new(listen_address.name.as_str(), token)
+        })
+    }) {
         return Err(refuse(
             "401 Unauthorized\r\nWWW-Authenticate: Bearer",
             "send the password as 'Authorization: Bearer PASSWORD'",
         ));
     }
     if request.method != Some("POST") {
-        return Err(refuse("405 Method Not Allowed\r\nAllow: POST", "send each call as the body of a POST"));
+        return Err(refuse(
+            "405 Method Not Allowed\r\nAllow: POST",
+            "send each call as the body of a POST",
+        ));
     }
-    let length = header("content-length").map_or(Some(0), |value| str::from_utf8(value).ok()?.parse().ok());
+    let length =
+        header("content-length").map_or(Some(0), |value| str::from_utf8(value).ok()?.parse().ok());
     let body = length.filter(|_| header("transfer-encoding").is_none());
-    let body = body.ok_or_else(|| refuse("411 Length Required", "send the call with a Content-Length"))?;
+    let body =
+        body.ok_or_else(|| refuse("411 Length Required", "send the call with a Content-Length"))?;
     if body > LINE_BYTES_MAX + 2 {
         return Err(refuse("413 Content Too Large", "a call has at most 1 MiB"));
     }
-    let keeps_alive = if request.version == Some(0) { says("connection", "keep-alive") } else { !says("connection", "close") };
+    let keeps_alive = if request.version == Some(0) {
+        says("connection", "keep-alive")
+    } else {
+        !says("connection", "close")
+    };
     let id = header("idempotency-key").map(Vec::from);
-    Ok(Admitted { lengths: (own, body), id, keeps_alive, expects_continue: says("expect", "100-continue") })
+    Ok(Admitted {
+        lengths: (own, body),
+        id,
+        keeps_alive,
+        expects_continue: says("expect", "100-continue"),
+    })
 }
 
 impl Services {
-    /// Serves a caller of a troupe, until its connection must end or `pause` has returned between two requests.
+    /// Serves a caller of a troupe, until its connection must end or `pause` has returned between
+    /// two requests.
     pub async fn serve_troupe(
         &self,
         listen_address: &ListenAddress,
@@ -79,7 +99,11 @@ impl Services {
                     }
                 }
             }
-            let Ok(Some(request)) = timeout(TIME_MAX, self.receive(listen_address, &mut input, &mut reader, &mut writer)).await
+            let Ok(Some(request)) = timeout(
+                TIME_MAX,
+                self.receive(listen_address, &mut input, &mut reader, &mut writer),
+            )
+            .await
             else {
                 break;
             };
@@ -87,7 +111,10 @@ impl Services {
                 Ok((call, keeps_alive)) => {
                     // A caller that only closes its sending half still gets a quick answer.
                     let has_left = async {
-                        while input.len() < LINE_BYTES_MAX && matches!(reader.read_buf(&mut input).await, Ok(1..)) {}
+                        while input.len() < LINE_BYTES_MAX
+                            && matches!(reader.read_buf(&mut input).await, Ok(1..))
+                        {
+                        }
                         tokio::time::sleep(TIME_MAX).await;
                     };
                     let answer = tokio::select! {
@@ -101,20 +128,31 @@ impl Services {
                         Refusal::Unknown => "503 Service Unavailable",
                         Refusal::Full => "507 Insufficient Storage",
                     };
-                    (answer.map_or_else(|refusal| refuse(status(&refusal), refusal), |reply| ("200 OK", reply)), keeps_alive)
+                    (
+                        answer.map_or_else(
+                            |refusal| refuse(status(&refusal), refusal),
+                            |reply| ("200 OK", reply),
+                        ),
+                        keeps_alive,
+                    )
                 }
                 Err(response) => (response, false),
             };
             let head = http::response(status, "text/plain", line.len() + 1, keeps_alive);
             let response = [head.as_bytes(), &line, b"\n"].concat();
-            if !matches!(timeout(TIME_MAX, writer.write_all(&response)).await, Ok(Ok(()))) || !keeps_alive {
+            if !matches!(
+                timeout(TIME_MAX, writer.write_all(&response)).await,
+                Ok(Ok(()))
+            ) || !keeps_alive
+            {
                 break;
             }
         }
         Ending::Closed
     }
 
-    /// Returns a call, and whether the connection stays. `None` if the connection or the troupe is gone.
+    /// Returns a call, and whether the connection stays. `None` if the connection or the troupe is
+    /// gone.
     async fn receive(
         &self,
         listen_address: &ListenAddress,
@@ -122,20 +160,40 @@ impl Services {
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
     ) -> Option<Result<(Call, bool), Response>> {
-        let password = self.world.borrow().as_ref()?.catalog.behind(listen_address)?.spec.password.clone();
+        let password = self
+            .world
+            .borrow()
+            .as_ref()?
+            .catalog
+            .behind(listen_address)?
+            .spec
+            .password
+            .clone();
         let head = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(reader, input, |head, own| {
             judge(head, own, listen_address, password.as_ref())
         });
-        let Admitted { lengths: (own, body), id, keeps_alive, expects_continue } = match head.await? {
+        let Admitted {
+            lengths: (own, body),
+            id,
+            keeps_alive,
+            expects_continue,
+        } = match head.await? {
             Ok(admitted) => admitted,
             Err(response) => return Some(Err(response)),
         };
         input.advance(own);
         if expects_continue && input.len() < body {
-            writer.write_all(b"HTTP/1.1 100 Continue\r\n\r\n").await.ok()?;
+            writer
+                .write_all(b"HTTP/1.1 100 Continue\r\n\r\n")
+                .await
+                .ok()?;
         }
         while input.len() < body {
-            reader.read_buf(input).await.ok().filter(|count| *count > 0)?;
+            reader
+                .read_buf(input)
+                .await
+                .ok()
+                .filter(|count| *count > 0)?;
         }
         Some(
             Call::new(id.as_deref(), &input.split_to(body))
@@ -159,13 +217,25 @@ mod tests {
         };
         let password = PasswordHash::new("t", b"p");
         let status = async |text: &str| {
-            let (mut input, judge) = (BytesMut::from(&*format!("{text}\r\n\r\n")), |head: &Head<'_>, own| {
-                judge(head, own, &listen_address, Some(&password))
-            });
-            let admitted = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(&mut tokio::io::empty(), &mut input, judge).await;
-            admitted.unwrap().map_or_else(|(status, _)| &status[..3], |_| "200")
+            let (mut input, judge) = (
+                BytesMut::from(&*format!("{text}\r\n\r\n")),
+                |head: &Head<'_>, own| judge(head, own, &listen_address, Some(&password)),
+            );
+            let admitted = http::read_head::<HEAD_BYTES_MAX, HEADERS_MAX, _>(
+                &mut tokio::io::empty(),
+                &mut input,
+                judge,
+            )
+            .await;
+            admitted
+                .unwrap()
+                .map_or_else(|(status, _)| &status[..3], |_| "200")
         };
-        for (text, code) in [("POST / HTTP/1.1", "401"), ("GET / HTTP/1.1\r\nAuthorization: Bearer p", "405"), ("\0", "400")] {
+        for (text, code) in [
+            ("POST / HTTP/1.1", "401"),
+            ("GET / HTTP/1.1\r\nAuthorization: Bearer p", "405"),
+            ("\0", "400"),
+        ] {
             assert_eq!(status(text).await, code);
         }
         let more = [
@@ -176,7 +246,13 @@ mod tests {
             &format!("A: {:20000}", "b"),
         ];
         for (more, code) in more.into_iter().zip(["200", "403", "413", "411", "431"]) {
-            assert_eq!(status(&format!("POST / HTTP/1.1\r\nAuthorization: bearer p\r\n{more}")).await, code);
+            assert_eq!(
+                status(&format!(
+                    "POST / HTTP/1.1\r\nAuthorization: bearer p\r\n{more}"
+                ))
+                .await,
+                code
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
-//! One term of a troupe's leader. One task takes calls in, one for each member follows the voter's plans, one makes the nested
-//! calls, and one looks for old verdicts.
+//! One term of a troupe's leader. One task takes calls in, one for each member follows the voter's
+//! plans, one makes the nested calls, and one looks for old verdicts.
 //!
-//! Invariant: the task that changes the log keeps the [`LeaderState`] until the change is durable. So callers and members hear
-//! only of durable entries.
+//! Invariant: the task that changes the log keeps the [`LeaderState`] until the change is durable.
+//! So callers and members hear only of durable entries.
 
 use super::log::{Entry, Ids, Log};
 use super::member::{Act, Difference, Digest, Index, Nested, NestedAnswer, Order, Report, Trial};
@@ -34,7 +34,8 @@ const TICK: Duration = Duration::from_millis(250);
 const SLACK: Duration = Duration::from_secs(5);
 /// The time limit of an image.
 const IMAGE_TIME_MAX: Duration = Duration::from_secs(120);
-/// A nested call fails after this time. Two troupes that call each other at once would otherwise wait for ever.
+/// A nested call fails after this time. Two troupes that call each other at once would otherwise
+/// wait for ever.
 const NESTED_TIME_MAX: Duration = Duration::from_secs(60);
 /// The leader takes no call in while this many wait for their verdicts, or calls of this size.
 const UNDECIDED: (Index, usize) = (1024, 16 << 20);
@@ -44,7 +45,8 @@ const UNDECIDED_MIN: Index = 8;
 const REPEATS: usize = 3;
 /// The calls in memory.
 const WINDOW: (usize, usize) = (4096, 32 << 20);
-/// The number of repeated calls that may wait for a search of the journal. Further callers try again.
+/// The number of repeated calls that may wait for a search of the journal. Further callers try
+/// again.
 const SEARCHES_MAX: usize = 64;
 /// The space in the journal that is kept for verdicts.
 const SPARE_BYTES: u64 = 4 << 20;
@@ -84,23 +86,32 @@ fn entries(record: &[u8]) -> Outcome<Vec<Entry>> {
     let (mut entries, mut rest) = (Vec::new(), record);
     while !rest.is_empty() {
         let entry;
-        (entry, rest) = postcard::take_from_bytes(rest).context(|| "a newer version has written its log".into())?;
+        (entry, rest) = postcard::take_from_bytes(rest)
+            .context(|| "a newer version has written its log".into())?;
         entries.push(entry);
     }
     Ok(entries)
 }
 
 fn encode(value: &impl serde::Serialize) -> Bytes {
-    postcard::to_stdvec(value).expect("a vector takes any value").into()
+    postcard::to_stdvec(value)
+        .expect("a vector takes any value")
+        .into()
 }
 
 fn answer_in(log: &Log, index: Index) -> Answer {
-    log.get(index).and_then(|logged| logged.verdict.clone()).ok_or(Refusal::Unknown)?.map_err(Refusal::Void)
+    log.get(index)
+        .and_then(|logged| logged.verdict.clone())
+        .ok_or(Refusal::Unknown)?
+        .map_err(Refusal::Void)
 }
 
 async fn read_image(reader: &mut Reader<'_>) -> Outcome<Option<Image>> {
     let record = reader.next().await?;
-    record.map(|record| postcard::from_bytes(&record)).transpose().context(|| "a newer version has written its image".into())
+    record
+        .map(|record| postcard::from_bytes(&record))
+        .transpose()
+        .context(|| "a newer version has written its image".into())
 }
 
 /// Reads old calls from the journal.
@@ -114,11 +125,14 @@ impl Replay<'_> {
     async fn reach(&mut self, index: Index) -> Outcome<&Log> {
         let mut has_ended = false;
         while self.log.decided <= index
-            || self.log.decided < index + UNDECIDED.0 / 2 && self.log.bytes_from(index) < UNDECIDED.1 / 8
+            || self.log.decided < index + UNDECIDED.0 / 2
+                && self.log.bytes_from(index) < UNDECIDED.1 / 8
         {
             self.log.forget(index);
             match self.reader.next().await? {
-                Some(record) => entries(&record)?.into_iter().for_each(|entry| self.log.apply(entry)),
+                Some(record) => entries(&record)?
+                    .into_iter()
+                    .for_each(|entry| self.log.apply(entry)),
                 None if self.log.decided > index => break,
                 // The reader may have seen the end before the last records.
                 None if std::mem::replace(&mut has_ended, true) => {
@@ -134,9 +148,15 @@ impl Replay<'_> {
 /// Leads a troupe until a journal fails.
 pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
     let inbox = home.services.calls.open(&home.service.name, home.term);
-    let (store, key) = (Store::wait_for(&home.services.node, &home.service).await?, home.service.data_key());
+    let (store, key) = (
+        Store::wait_for(&home.services.node, &home.service).await?,
+        home.service.data_key(),
+    );
     let image_key = format!("{key}{}", super::IMAGE_SUFFIX);
-    let (log_files, image_files) = (Files::open(&store, &key).await?, Files::open(&store, &image_key).await?);
+    let (log_files, image_files) = (
+        Files::open(&store, &key).await?,
+        Files::open(&store, &image_key).await?,
+    );
     let (mut reader, mut log, mut ids) = (log_files.read().await?, Log::default(), Ids::default());
     while let Some(record) = reader.next().await? {
         for entry in entries(&record)? {
@@ -183,8 +203,14 @@ pub(crate) async fn lead(home: &BuiltinTerm<'_>) -> Outcome<Infallible> {
         Box::pin(leader.find_old_verdicts(searched)),
     ];
     (0..replicas).for_each(|member| tasks.push(Box::pin(leader.direct(member))));
-    std::future::poll_fn(|cx| tasks.iter_mut().map(|task| task.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending))
-        .await
+    std::future::poll_fn(|cx| {
+        tasks
+            .iter_mut()
+            .map(|task| task.as_mut().poll(cx))
+            .find(Poll::is_ready)
+            .unwrap_or(Poll::Pending)
+    })
+    .await
 }
 
 impl LeaderState<'_> {
@@ -216,18 +242,34 @@ impl<'a> Leader<'a> {
             leader_state.add(entry);
         }
         if !leader_state.record.is_empty() {
-            leader_state.journal.append(&std::mem::take(&mut leader_state.record)).await?;
-            while let Some(callers) =
-                leader_state.waiters.first_entry().filter(|first| *first.key() < leader_state.voter.log.decided)
+            leader_state
+                .journal
+                .append(&std::mem::take(&mut leader_state.record))
+                .await?;
+            while let Some(callers) = leader_state
+                .waiters
+                .first_entry()
+                .filter(|first| *first.key() < leader_state.voter.log.decided)
             {
                 let answer = answer_in(&leader_state.voter.log, *callers.key());
-                callers.remove().iter().for_each(|caller| self.answer(caller, &answer));
+                callers
+                    .remove()
+                    .iter()
+                    .for_each(|caller| self.answer(caller, &answer));
             }
         }
         for (member, fault) in leader_state.voter.news.drain(..) {
             let name = &self.home.service.name;
-            let text = format!("member {} of troupe {name} is rebuilt, because its program {fault}", member + 1);
-            self.home.services.node.events().add_about(Some(name.to_string()), Kind::MemberReplaced, true, text);
+            let text = format!(
+                "member {} of troupe {name} is rebuilt, because its program {fault}",
+                member + 1
+            );
+            self.home.services.node.events().add_about(
+                Some(name.to_string()),
+                Kind::MemberReplaced,
+                true,
+                text,
+            );
         }
         self.changes.send_modify(|count| *count += 1);
         Ok(())
@@ -235,17 +277,40 @@ impl<'a> Leader<'a> {
 
     async fn follow_catalog(&self) -> Outcome<Infallible> {
         loop {
-            let world = self.home.services.world.borrow().clone().unwrap_or_default();
+            let world = self
+                .home
+                .services
+                .world
+                .borrow()
+                .clone()
+                .unwrap_or_default();
             let roster = self.change(|leader_state| {
-                let own = world.catalog.get(&self.home.service.name).filter(|own| own.born == self.home.service.born);
-                own.iter().for_each(|own| leader_state.voter.want(own.edition, &own.spec.command, own.excused == own.edition));
-                for (member, part) in world.catalog.parts(&self.home.service.name).skip(1).enumerate() {
+                let own = world
+                    .catalog
+                    .get(&self.home.service.name)
+                    .filter(|own| own.born == self.home.service.born);
+                own.iter().for_each(|own| {
+                    leader_state.voter.want(
+                        own.edition,
+                        &own.spec.command,
+                        own.excused == own.edition,
+                    )
+                });
+                for (member, part) in world
+                    .catalog
+                    .parts(&self.home.service.name)
+                    .skip(1)
+                    .enumerate()
+                {
                     if own.is_some() && world.holder(&part.group).is_none() {
                         leader_state.voter.set_present(member, false);
                     }
                 }
                 leader_state.voter.log.shrink_to(WINDOW.0, WINDOW.1);
-                let is_diverging = leader_state.disagreements.get(DIVERGING.0 - 1).is_some_and(|at| at.elapsed() < DIVERGING.1);
+                let is_diverging = leader_state
+                    .disagreements
+                    .get(DIVERGING.0 - 1)
+                    .is_some_and(|at| at.elapsed() < DIVERGING.1);
                 Roster {
                     is_diverging,
                     log_bytes: leader_state.journal.bytes(),
@@ -263,14 +328,20 @@ impl<'a> Leader<'a> {
         mut inbox: mpsc::UnboundedReceiver<Incoming>,
         searches: mpsc::Sender<Search>,
     ) -> Outcome<Infallible> {
-        let (mut changes, mut next, mut full_until) = (self.changes.subscribe(), None, Instant::now());
+        let (mut changes, mut next, mut full_until) =
+            (self.changes.subscribe(), None, Instant::now());
         loop {
             let first = match next.take() {
                 Some(first) => first,
-                None => inbox.recv().await.ok_or_else(|| Failure::new("another term has begun"))?,
+                None => inbox
+                    .recv()
+                    .await
+                    .ok_or_else(|| Failure::new("another term has begun"))?,
             };
             let (mut leader_state, mut old) = (self.leader_state.lock().await, Vec::new());
-            let (log, lacks_space) = (&leader_state.voter.log, |journal: &Journal<'_>| journal.free_space() < SPARE_BYTES);
+            let (log, lacks_space) = (&leader_state.voter.log, |journal: &Journal<'_>| {
+                journal.free_space() < SPARE_BYTES
+            });
             let (mut count, mut bytes) = (log.end() - log.decided, log.bytes_from(log.decided));
             if lacks_space(&leader_state.journal)
                 && full_until <= Instant::now()
@@ -278,7 +349,11 @@ impl<'a> Leader<'a> {
             {
                 full_until = Instant::now() + SLACK;
             }
-            let left = self.home.spec(Spec::max_log).unwrap_or(u64::MAX).saturating_sub(leader_state.journal.bytes());
+            let left = self
+                .home
+                .spec(Spec::max_log)
+                .unwrap_or(u64::MAX)
+                .saturating_sub(leader_state.journal.bytes());
             // Each call that waits may get a reply of the largest size.
             let most = (left / super::LINE_BYTES_MAX as u64).clamp(UNDECIDED_MIN, UNDECIDED.0);
             next = Some(first);
@@ -287,34 +362,54 @@ impl<'a> Leader<'a> {
                 && leader_state.record.len() < super::LINE_BYTES_MAX
                 && let Some(caller) = next.take()
             {
-                (count, bytes, next) = (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
-                let has_space = !lacks_space(&leader_state.journal) && (leader_state.record.len() as u64) < left;
+                (count, bytes, next) =
+                    (count + 1, bytes + caller.body.len(), inbox.try_recv().ok());
+                let has_space = !lacks_space(&leader_state.journal)
+                    && (leader_state.record.len() as u64) < left;
                 old.extend(self.admit(&mut leader_state, caller, has_space));
             }
             self.settle(&mut leader_state).await?;
             drop(changes.borrow_and_update());
             let has_majority = leader_state.voter.roster().has_majority;
             drop(leader_state);
-            old.into_iter().for_each(|search| _ = searches.try_send(search));
+            old.into_iter()
+                .for_each(|search| _ = searches.try_send(search));
             if count >= most || bytes >= UNDECIDED.1 {
                 let _ = changes.changed().await;
-                // Callers repeat their calls, and the copies would take the space that all stores of this node share.
+                // Callers repeat their calls, and the copies would take the space that all stores
+                // of this node share.
                 while !has_majority && inbox.try_recv().is_ok() {}
             }
         }
     }
 
-    /// Logs a new call, or answers a repeated one. Returns the caller if only the journal has its verdict.
-    fn admit(&self, leader_state: &mut LeaderState<'a>, caller: Incoming, has_space: bool) -> Option<Search> {
+    /// Logs a new call, or answers a repeated one. Returns the caller if only the journal has its
+    /// verdict.
+    fn admit(
+        &self,
+        leader_state: &mut LeaderState<'a>,
+        caller: Incoming,
+        has_space: bool,
+    ) -> Option<Search> {
         let mut call: Call = postcard::from_bytes(&caller.body).ok()?;
-        let id =
-            call.id.get_or_insert_with(|| [b"node ", &encode(&(caller.ticket.caller, caller.ticket.number))[..]].concat().into());
+        let id = call.id.get_or_insert_with(|| {
+            [
+                b"node ",
+                &encode(&(caller.ticket.caller, caller.ticket.number))[..],
+            ]
+            .concat()
+            .into()
+        });
         let (log, found) = (&leader_state.voter.log, leader_state.ids.find(id));
         let index = found.map_or(log.end(), |(index, _)| index);
         let answer = match found {
             Some((_, known)) if known.line != Digest::of(&call.line) => Err(Refusal::Conflict),
             Some((_, known)) if index < log.decided => {
-                match known.verdict.as_ref().or_else(|| log.get(index)?.verdict.as_ref()) {
+                match known
+                    .verdict
+                    .as_ref()
+                    .or_else(|| log.get(index)?.verdict.as_ref())
+                {
                     Some(verdict) => verdict.clone().map_err(Refusal::Void),
                     None => return Some((caller, index)),
                 }
@@ -329,8 +424,10 @@ impl<'a> Leader<'a> {
                     leader_state.add(Entry::Call(call));
                 }
                 let callers = leader_state.waiters.entry(index).or_default();
-                callers
-                    .retain(|other| (other.ticket.caller, other.ticket.number) != (caller.ticket.caller, caller.ticket.number));
+                callers.retain(|other| {
+                    (other.ticket.caller, other.ticket.number)
+                        != (caller.ticket.caller, caller.ticket.number)
+                });
                 callers.push(caller);
                 return None;
             }
@@ -343,7 +440,10 @@ impl<'a> Leader<'a> {
     async fn find_old_verdicts(&self, mut searches: mpsc::Receiver<Search>) -> Outcome<Infallible> {
         let mut waiting = Vec::new();
         while searches.recv_many(&mut waiting, SEARCHES_MAX).await > 0 {
-            let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
+            let mut replay = Replay {
+                reader: self.log_files.read().await?,
+                log: Log::default(),
+            };
             waiting.sort_by_key(|(_, index)| *index);
             for (caller, index) in waiting.drain(..) {
                 self.answer(&caller, &answer_in(replay.reach(index).await?, index));
@@ -359,12 +459,18 @@ impl<'a> Leader<'a> {
             let wanted = {
                 let LeaderState { voter, .. } = &*self.leader_state.lock().await;
                 let (index, first) = (voter.log.decided, voter.log.get(voter.log.decided));
-                voter
-                    .nested_call()
-                    .zip(first)
-                    .map(|(nested, first)| (nested.clone(), index, first.nested.len(), first.call.callers.clone()))
+                voter.nested_call().zip(first).map(|(nested, first)| {
+                    (
+                        nested.clone(),
+                        index,
+                        first.nested.len(),
+                        first.call.callers.clone(),
+                    )
+                })
             };
-            let Some((nested, index, count, callers)) = wanted else { continue };
+            let Some((nested, index, count, callers)) = wanted else {
+                continue;
+            };
             let answer = self.call_other(&nested, (index, count), callers).await;
             self.change(|leader_state| {
                 if leader_state.voter.log.decided == index {
@@ -376,18 +482,38 @@ impl<'a> Leader<'a> {
     }
 
     /// Each leader makes the call with the same id, so the other troupe executes it once.
-    async fn call_other(&self, nested: &Nested, place: (Index, usize), mut callers: Vec<crate::Name>) -> NestedAnswer {
+    async fn call_other(
+        &self,
+        nested: &Nested,
+        place: (Index, usize),
+        mut callers: Vec<crate::Name>,
+    ) -> NestedAnswer {
         let (services, own, name) = (self.home.services, &self.home.service, &nested.troupe);
         callers.push(own.name.clone());
         if callers.contains(name) {
             return Err(format!("troupe {name} waits for this very call"));
         }
         let world = services.world.borrow().clone().unwrap_or_default();
-        let other = world.catalog.get(name).filter(|other| other.kind() == GroupKind::Leader);
-        let born = other.ok_or_else(|| format!("there is no troupe {name}"))?.born;
-        let mut call = Call { callers, ..Call::new(nested.id.as_deref(), &nested.line)? };
-        call.id.get_or_insert_with(|| [b"troupe ", &encode(&(&own.name, own.born, place))[..]].concat().into());
-        services.call_troupe(name, born, &call, NESTED_TIME_MAX).await.map_err(|refusal| refusal.to_string())
+        let other = world
+            .catalog
+            .get(name)
+            .filter(|other| other.kind() == GroupKind::Leader);
+        let born = other
+            .ok_or_else(|| format!("there is no troupe {name}"))?
+            .born;
+        let mut call = Call {
+            callers,
+            ..Call::new(nested.id.as_deref(), &nested.line)?
+        };
+        call.id.get_or_insert_with(|| {
+            [b"troupe ", &encode(&(&own.name, own.born, place))[..]]
+                .concat()
+                .into()
+        });
+        services
+            .call_troupe(name, born, &call, NESTED_TIME_MAX)
+            .await
+            .map_err(|refusal| refusal.to_string())
     }
 
     /// Gives a member an order. `None` if it does not answer.
@@ -396,7 +522,11 @@ impl<'a> Leader<'a> {
     }
 
     async fn ask_with(&self, member: usize, act: Act, trial: Option<&Trial>) -> Option<Bytes> {
-        let (own, limit) = (&self.home.service, self.home.spec(|spec| spec.troupe.clone().unwrap_or_default().timeout));
+        let (own, limit) = (
+            &self.home.service,
+            self.home
+                .spec(|spec| spec.troupe.clone().unwrap_or_default().timeout),
+        );
         let patience = match act {
             Act::Save | Act::Restore(..) => IMAGE_TIME_MAX,
             Act::Quit => TICK,
@@ -404,16 +534,30 @@ impl<'a> Leader<'a> {
             _ if trial.is_some() => 2 * limit + SLACK,
             _ => limit + SLACK,
         };
-        let order = encode(&Order { serial: (self.home.term, self.last_serial.fetch_add(1, Ordering::Relaxed)), limit, act });
+        let order = encode(&Order {
+            serial: (
+                self.home.term,
+                self.last_serial.fetch_add(1, Ordering::Relaxed),
+            ),
+            limit,
+            act,
+        });
         let order = match trial {
             Some(trial) => [order, encode(trial)].concat().into(),
             None => order,
         };
         let group = own.name.part(member as u16 + 1);
-        let answer = self.home.services.calls.call(&group, own.born, order, patience);
+        let answer = self
+            .home
+            .services
+            .calls
+            .call(&group, own.born, order, patience);
         // The other members may wait for this one's image, so a death must end the wait.
         let mut worlds = self.home.services.world.subscribe();
-        let had_owner = worlds.borrow().as_ref().is_some_and(|world| world.holder(&group).is_some());
+        let had_owner = worlds
+            .borrow()
+            .as_ref()
+            .is_some_and(|world| world.holder(&group).is_some());
         tokio::select! {
             biased;
             answer = answer => answer,
@@ -425,7 +569,9 @@ impl<'a> Leader<'a> {
     async fn order(&self, member: usize, act: Act) -> Outcome<Option<Report>> {
         let report = self.ask(member, act).await;
         self.change(|leader_state| match &report {
-            Some(report) => leader_state.voter.hear(member, report.state.clone(), Instant::now()),
+            Some(report) => leader_state
+                .voter
+                .hear(member, report.state.clone(), Instant::now()),
             None => leader_state.voter.set_present(member, false),
         })
         .await?;
@@ -435,39 +581,71 @@ impl<'a> Leader<'a> {
     /// Lets a member replay the first calls on a second program, and notes whether the replies fit.
     async fn try_replay(&self, member: usize, calls: Index) -> Outcome<()> {
         let (version, has_image) = self
-            .change(|leader_state| (leader_state.voter.log.version.clone(), leader_state.voter.usable_image().is_some()))
+            .change(|leader_state| {
+                (
+                    leader_state.voter.log.version.clone(),
+                    leader_state.voter.usable_image().is_some(),
+                )
+            })
             .await?;
-        let mut replay = Replay { reader: self.log_files.read().await?, log: Log::default() };
+        let mut replay = Replay {
+            reader: self.log_files.read().await?,
+            log: Log::default(),
+        };
         let log = replay.reach(0).await?;
-        let trial = Trial { steps: log.steps(0, calls.min(log.decided), version.excused, |_| true), command: version.command };
+        let trial = Trial {
+            steps: log.steps(0, calls.min(log.decided), version.excused, |_| true),
+            command: version.command,
+        };
         let (mut last, mut differs) = (None, None);
         for _ in 0..=REPEATS {
-            let answer = self.ask_with(member, Act::Run(0, Vec::new()), Some(&trial)).await.unwrap_or_default();
-            let Ok((_, found)) = postcard::from_bytes::<(Report, Difference)>(&answer) else { return Ok(()) };
-            // An image keeps the seeds of random numbers, which differ at each start. A clock gives two starts in a row one reply.
+            let answer = self
+                .ask_with(member, Act::Run(0, Vec::new()), Some(&trial))
+                .await
+                .unwrap_or_default();
+            let Ok((_, found)) = postcard::from_bytes::<(Report, Difference)>(&answer) else {
+                return Ok(());
+            };
+            // An image keeps the seeds of random numbers, which differ at each start. A clock gives
+            // two starts in a row one reply.
             if found.is_none() || !has_image || std::mem::replace(&mut last, found) == found {
                 differs = found.map(|(index, _)| index);
                 break;
             }
         }
-        self.change(|leader_state| leader_state.trials.differs = differs).await
+        self.change(|leader_state| leader_state.trials.differs = differs)
+            .await
     }
 
     async fn direct(&self, member: usize) -> Outcome<Infallible> {
-        let (mut changes, mut replay, mut look_at) = (self.changes.subscribe(), None::<Replay<'_>>, Instant::now());
+        let (mut changes, mut replay, mut look_at) =
+            (self.changes.subscribe(), None::<Replay<'_>>, Instant::now());
         loop {
             let (plan, trial) = {
                 let LeaderState { voter, trials, .. } = &mut *self.leader_state.lock().await;
                 drop(changes.borrow_and_update());
                 let plan = voter.plan(member, Instant::now());
                 let is_free = matches!(plan, Plan::Rest) && voter.can_try(member);
-                (plan, is_free.then(|| trials.take_due(voter.log.version.edition, voter.log.decided, Instant::now())).flatten())
+                (
+                    plan,
+                    is_free
+                        .then(|| {
+                            trials.take_due(
+                                voter.log.version.edition,
+                                voter.log.decided,
+                                Instant::now(),
+                            )
+                        })
+                        .flatten(),
+                )
             };
             if let Some(calls) = trial {
                 Box::pin(self.try_replay(member, calls)).await?;
                 continue;
             }
-            replay.take_if(|replay| !matches!(plan, Plan::Replay(first, _) if first >= replay.log.base));
+            replay.take_if(
+                |replay| !matches!(plan, Plan::Replay(first, _) if first >= replay.log.base),
+            );
             let act = match plan {
                 Plan::Rest if look_at <= Instant::now() => Act::Run(0, Vec::new()),
                 Plan::Rest => {
@@ -478,7 +656,10 @@ impl<'a> Leader<'a> {
                 Plan::Replay(first, excused) => {
                     let replay = match &mut replay {
                         Some(replay) => replay,
-                        none => none.insert(Replay { reader: self.log_files.read().await?, log: Log::default() }),
+                        none => none.insert(Replay {
+                            reader: self.log_files.read().await?,
+                            log: Log::default(),
+                        }),
                     };
                     let log = replay.reach(first).await?;
                     Act::Run(first, log.steps(first, log.decided, excused, |_| true))
@@ -487,7 +668,8 @@ impl<'a> Leader<'a> {
                 Plan::Restore => self.load_image(member).await?,
                 Plan::Save => {
                     let image = self.save_image(member).await?;
-                    self.change(|leader_state| leader_state.voter.saved(member, image)).await?;
+                    self.change(|leader_state| leader_state.voter.saved(member, image))
+                        .await?;
                     continue;
                 }
                 Plan::Quit => Act::Quit,
@@ -503,7 +685,9 @@ impl<'a> Leader<'a> {
     async fn load_image(&self, member: usize) -> Outcome<Act> {
         let _images = self.images.lock().await;
         let (mut reader, mut offset) = (self.image_files.read().await?, 0);
-        let image = read_image(&mut reader).await?.ok_or_else(|| Failure::new("its image is gone"))?;
+        let image = read_image(&mut reader)
+            .await?
+            .ok_or_else(|| Failure::new("its image is gone"))?;
         while let Some(piece) = reader.next().await? {
             let act = Act::Load(offset, piece.clone());
             offset += piece.len();
@@ -516,23 +700,43 @@ impl<'a> Leader<'a> {
 
     /// Makes a member's image the newest one. The inner error ends a sentence about its program.
     async fn save_image(&self, member: usize) -> Outcome<Result<Image, String>> {
-        let (mut journal, silent) = (self.images.lock().await, || Err("has not answered".to_owned()));
+        let (mut journal, silent) = (self.images.lock().await, || {
+            Err("has not answered".to_owned())
+        });
         let (state, size) = match self.order(member, Act::Save).await? {
-            Some(Report { state, image: Ok((size @ 1.., _)) })
-                if self.leader_state.lock().await.voter.accepts_image(member, &state) =>
+            Some(Report {
+                state,
+                image: Ok((size @ 1.., _)),
+            }) if self
+                .leader_state
+                .lock()
+                .await
+                .voter
+                .accepts_image(member, &state) =>
             {
                 (state, size)
             }
-            Some(Report { image: Err(why), .. }) => return Ok(Err(why)),
+            Some(Report {
+                image: Err(why), ..
+            }) => return Ok(Err(why)),
             _ => return Ok(silent()),
         };
-        let image = Image { version: state.version, verified: state.verified, replies: state.replies.into() };
+        let image = Image {
+            version: state.version,
+            verified: state.verified,
+            replies: state.replies.into(),
+        };
         let (writer, mut volume, mut offset) = (journal.writer, journal.draft(), 0);
         let mut written = writer.add(&mut volume, &encode(&image)).await;
         while offset < size && written.is_ok() {
-            match self.ask(member, Act::Fetch(offset)).await.map(|report| report.image) {
+            match self
+                .ask(member, Act::Fetch(offset))
+                .await
+                .map(|report| report.image)
+            {
                 Some(Ok((whole, piece))) if whole == size && !piece.is_empty() => {
-                    (written, offset) = (writer.add(&mut volume, &piece).await, offset + piece.len());
+                    (written, offset) =
+                        (writer.add(&mut volume, &piece).await, offset + piece.len());
                 }
                 _ => written = Err(Failure::new("its member has not answered")),
             }
@@ -541,6 +745,8 @@ impl<'a> Leader<'a> {
             journal.switch(volume).await?;
         }
         writer.free(journal.draft()).await?;
-        Ok(written.map(|()| image).map_err(|error| format!("has no image: {error}")))
+        Ok(written
+            .map(|()| image)
+            .map_err(|error| format!("has no image: {error}")))
     }
 }

@@ -1,6 +1,7 @@
 //! The end of a troupe's log in memory, and the ids of its last calls.
 //!
-//! Invariant: the calls get their verdicts in their order. Nested calls and verdicts belong to the first call without one.
+//! Invariant: the calls get their verdicts in their order. Nested calls and verdicts belong to the
+//! first call without one.
 
 use super::Call;
 use super::member::{Digest, Expected, Index, NestedAnswer, Step};
@@ -50,7 +51,11 @@ pub(super) struct Logged {
 
 impl Logged {
     fn bytes(&self) -> usize {
-        let answers = self.nested.iter().map(|(_, answer)| answer).chain(&self.verdict);
+        let answers = self
+            .nested
+            .iter()
+            .map(|(_, answer)| answer)
+            .chain(&self.verdict);
         self.call.line.len() + answers.flatten().map(Bytes::len).sum::<usize>()
     }
 }
@@ -78,14 +83,27 @@ impl Log {
 
     /// The size of the calls in memory from this index on.
     pub(super) fn bytes_from(&self, index: Index) -> usize {
-        self.calls.iter().skip(index.saturating_sub(self.base) as usize).map(Logged::bytes).sum()
+        self.calls
+            .iter()
+            .skip(index.saturating_sub(self.base) as usize)
+            .map(Logged::bytes)
+            .sum()
     }
 
     pub(super) fn apply(&mut self, entry: Entry) {
-        match (entry, self.calls.get_mut((self.decided - self.base) as usize)) {
-            (Entry::Call(call), _) => self.calls.push_back(Logged { call, nested: Vec::new(), verdict: None }),
+        match (
+            entry,
+            self.calls.get_mut((self.decided - self.base) as usize),
+        ) {
+            (Entry::Call(call), _) => self.calls.push_back(Logged {
+                call,
+                nested: Vec::new(),
+                verdict: None,
+            }),
             (Entry::Nested(digest, answer), Some(first)) => first.nested.push((digest, answer)),
-            (Entry::Verdict(verdict), Some(first)) => (first.verdict, self.decided) = (Some(verdict), self.decided + 1),
+            (Entry::Verdict(verdict), Some(first)) => {
+                (first.verdict, self.decided) = (Some(verdict), self.decided + 1)
+            }
             (Entry::Nested(..) | Entry::Verdict(_), None) => {}
             (Entry::Version(version), _) => self.version = version,
             (Entry::Disagreement, _) => self.disagreements += 1,
@@ -101,14 +119,26 @@ impl Log {
 
     /// Forgets old calls until the rest has about this number and size.
     pub(super) fn shrink_to(&mut self, count: usize, bytes: usize) {
-        let sums = self.calls.iter().rev().take(count).scan(0, |sum, call| Some(std::mem::replace(sum, *sum + call.bytes())));
+        let sums = self.calls.iter().rev().take(count).scan(0, |sum, call| {
+            Some(std::mem::replace(sum, *sum + call.bytes()))
+        });
         self.forget(self.end() - sums.take_while(|sum| *sum < bytes).count() as Index);
     }
 
-    /// The steps from `first` up to `end`, for a program that is excused from some. Only those that it may begin have their lines.
-    pub(super) fn steps(&self, first: Index, end: Index, excused: Index, may_begin: impl Fn(Index) -> bool) -> Vec<Step> {
+    /// The steps from `first` up to `end`, for a program that is excused from some. Only those that
+    /// it may begin have their lines.
+    pub(super) fn steps(
+        &self,
+        first: Index,
+        end: Index,
+        excused: Index,
+        may_begin: impl Fn(Index) -> bool,
+    ) -> Vec<Step> {
         let (mut steps, mut bytes) = (Vec::new(), 0);
-        for (index, logged) in (first..end).map_while(|index| Some((index, self.get(index)?))).take(BATCH.0) {
+        for (index, logged) in (first..end)
+            .map_while(|index| Some((index, self.get(index)?)))
+            .take(BATCH.0)
+        {
             let expected = logged.verdict.as_ref().map(|verdict| match verdict {
                 Err(_) => Expected::Void,
                 Ok(_) if index < excused => Expected::Anything,
@@ -116,7 +146,11 @@ impl Log {
             });
             let line = may_begin(index).then(|| logged.call.line.clone());
             bytes += if line.is_some() { logged.bytes() } else { 0 };
-            steps.push(Step { line, nested: logged.nested.clone(), expected });
+            steps.push(Step {
+                line,
+                nested: logged.nested.clone(),
+                expected,
+            });
             if bytes >= BATCH.1 {
                 break;
             }
@@ -148,15 +182,30 @@ impl Ids {
             Entry::Call(call) => {
                 let id = Digest::of(call.id.as_deref().unwrap_or_default());
                 self.indexes.insert(id, log.end());
-                self.known.push_back(Known { id, line: Digest::of(&call.line), verdict: None });
+                self.known.push_back(Known {
+                    id,
+                    line: Digest::of(&call.line),
+                    verdict: None,
+                });
                 if self.known.len() > IDS_MAX {
-                    self.known.pop_front().map(|oldest| self.indexes.remove(&oldest.id));
+                    self.known
+                        .pop_front()
+                        .map(|oldest| self.indexes.remove(&oldest.id));
                     self.base += 1;
                 }
             }
-            Entry::Verdict(verdict) if !verdict.as_ref().is_ok_and(|reply| reply.len() > KNOWN_BYTES_MAX) => {
-                let known = log.decided.checked_sub(self.base).and_then(|at| self.known.get_mut(at as usize));
-                known.into_iter().for_each(|known| known.verdict = Some(verdict.clone()));
+            Entry::Verdict(verdict)
+                if !verdict
+                    .as_ref()
+                    .is_ok_and(|reply| reply.len() > KNOWN_BYTES_MAX) =>
+            {
+                let known = log
+                    .decided
+                    .checked_sub(self.base)
+                    .and_then(|at| self.known.get_mut(at as usize));
+                known
+                    .into_iter()
+                    .for_each(|known| known.verdict = Some(verdict.clone()));
             }
             _ => {}
         }

@@ -1,7 +1,9 @@
-//! A member of a troupe: it gives the leader's calls to its program, and keeps the replies until their verdicts are durable.
+//! A member of a troupe: it gives the leader's calls to its program, and keeps the replies until
+//! their verdicts are durable.
 //!
 //! Invariants:
-//! - The program gets each call once, in the order of the log. A new leader finds the replies that the last one has not judged.
+//! - The program gets each call once, in the order of the log. A new leader finds the replies that
+//!   the last one has not judged.
 //! - The member obeys no order that is older than one that it has seen.
 //! - A member outlives upgrades, so these messages never change, and new variants go to the end.
 
@@ -31,7 +33,13 @@ pub struct Digest([u8; 16]);
 
 impl Digest {
     pub(super) fn of(bytes: &[u8]) -> Digest {
-        Digest(blake3::hash(bytes).as_bytes().first_chunk().copied().unwrap_or_default())
+        Digest(
+            blake3::hash(bytes)
+                .as_bytes()
+                .first_chunk()
+                .copied()
+                .unwrap_or_default(),
+        )
     }
 }
 
@@ -103,7 +111,8 @@ pub trait Program {
     /// If the image is of no use here.
     fn restore(&mut self, image: &[u8]) -> Result<(), String>;
 
-    /// Lets the program rest, so that the next start makes a second one. Returns false if that is impossible.
+    /// Lets the program rest, so that the next start makes a second one. Returns false if that is
+    /// impossible.
     fn set_aside(&mut self) -> bool {
         false
     }
@@ -158,7 +167,8 @@ pub(super) struct Order {
     pub act: Act,
 }
 
-/// Asks for a replay on a second program. It follows an [`Order`], where an older member ignores it.
+/// Asks for a replay on a second program. It follows an [`Order`], where an older member ignores
+/// it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Trial {
     pub command: Vec<String>,
@@ -166,7 +176,8 @@ pub(super) struct Trial {
     pub steps: Vec<Step>,
 }
 
-/// The first call of a trial that has got another reply, and that reply. It follows a [`Report`], unless the trial has failed.
+/// The first call of a trial that has got another reply, and that reply. It follows a [`Report`],
+/// unless the trial has failed.
 pub(super) type Difference = Option<(Index, Digest)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -206,7 +217,8 @@ impl State {
 
     /// Whether it needs verdicts before it begins another call.
     pub(super) fn is_weary(&self) -> bool {
-        self.replies.len() >= REPLIES_MAX || self.replies.iter().map(Bytes::len).sum::<usize>() >= PIECE_BYTES
+        self.replies.len() >= REPLIES_MAX
+            || self.replies.iter().map(Bytes::len).sum::<usize>() >= PIECE_BYTES
     }
 }
 
@@ -231,7 +243,13 @@ pub struct Member<P> {
 impl<P: Program> Member<P> {
     /// A member whose program has not started.
     pub fn new(program: P) -> Member<P> {
-        Member { program, state: State::default(), serial: (Term(0), 0), image: Ok(Vec::new()), saved_at: Duration::ZERO }
+        Member {
+            program,
+            state: State::default(),
+            serial: (Term(0), 0),
+            image: Ok(Vec::new()),
+            saved_at: Duration::ZERO,
+        }
     }
 
     /// Lets the shim reach the program between two orders.
@@ -249,7 +267,12 @@ impl<P: Program> Member<P> {
         }
         match act {
             Act::Fetch(offset) => {
-                let rest = self.image.as_deref().unwrap_or_default().get(offset..).unwrap_or_default();
+                let rest = self
+                    .image
+                    .as_deref()
+                    .unwrap_or_default()
+                    .get(offset..)
+                    .unwrap_or_default();
                 piece = Bytes::copy_from_slice(&rest[..rest.len().min(PIECE_BYTES)]);
             }
             _ if !is_new => {}
@@ -262,13 +285,17 @@ impl<P: Program> Member<P> {
                 self.begin(version, 0, started);
             }
             // A member that continued from this image would hear the present call again.
-            Act::Save if self.state.waits_for.is_some() => self.image = Err("is amid a nested call".into()),
+            Act::Save if self.state.waits_for.is_some() => {
+                self.image = Err("is amid a nested call".into())
+            }
             Act::Save if can_copy && self.state.health == Health::Fine => {
                 (self.image, self.saved_at) = (self.program.save(), self.program.busy());
             }
             Act::Save => self.image = Err("has ended".into()),
             Act::Load(offset, bytes) => {
-                let mut image = std::mem::replace(&mut self.image, Err("has an incomplete image".into())).unwrap_or_default();
+                let mut image =
+                    std::mem::replace(&mut self.image, Err("has an incomplete image".into()))
+                        .unwrap_or_default();
                 image.truncate(offset);
                 if image.len() == offset {
                     image.extend_from_slice(&bytes);
@@ -277,18 +304,36 @@ impl<P: Program> Member<P> {
             }
             Act::Restore(version, applied) => {
                 let image = std::mem::replace(&mut self.image, Ok(Vec::new()));
-                let restored =
-                    if can_copy { image.and_then(|image| self.program.restore(&image)) } else { Err("has no CRIU".into()) };
+                let restored = if can_copy {
+                    image.and_then(|image| self.program.restore(&image))
+                } else {
+                    Err("has no CRIU".into())
+                };
                 self.begin(version, applied, restored);
             }
             Act::Quit => return None,
         }
-        let found = postcard::from_bytes(rest).ok().filter(|_| is_new).and_then(|trial| self.try_replay(&trial, limit));
-        (self.state.can_copy, self.state.busy) = (can_copy, self.program.busy().saturating_sub(self.saved_at));
-        let image = self.image.as_ref().map(|image| (image.len(), piece)).map_err(String::clone);
-        let report = postcard::to_stdvec(&Report { state: self.state.clone(), image });
+        let found = postcard::from_bytes(rest)
+            .ok()
+            .filter(|_| is_new)
+            .and_then(|trial| self.try_replay(&trial, limit));
+        (self.state.can_copy, self.state.busy) =
+            (can_copy, self.program.busy().saturating_sub(self.saved_at));
+        let image = self
+            .image
+            .as_ref()
+            .map(|image| (image.len(), piece))
+            .map_err(String::clone);
+        let report = postcard::to_stdvec(&Report {
+            state: self.state.clone(),
+            image,
+        });
         report
-            .and_then(|report| found.iter().try_fold(report, |report, found| postcard::to_extend(found, report)))
+            .and_then(|report| {
+                found
+                    .iter()
+                    .try_fold(report, |report, found| postcard::to_extend(found, report))
+            })
             .ok()
             .map(Bytes::from)
     }
@@ -298,36 +343,62 @@ impl<P: Program> Member<P> {
         if !self.program.set_aside() {
             return None;
         }
-        let (state, unsaved) = (std::mem::take(&mut self.state), self.program.busy().saturating_sub(self.saved_at));
+        let (state, unsaved) = (
+            std::mem::take(&mut self.state),
+            self.program.busy().saturating_sub(self.saved_at),
+        );
         let started = self.program.start(&trial.command, limit);
         self.begin(state.version, 0, started);
         self.run(0, &trial.steps, limit);
         self.program.take_back();
         self.saved_at = self.program.busy().saturating_sub(unsaved);
-        let State { health, verified, replies, .. } = std::mem::replace(&mut self.state, state);
+        let State {
+            health,
+            verified,
+            replies,
+            ..
+        } = std::mem::replace(&mut self.state, state);
         match health {
             Health::Fine => Some(None),
-            Health::Differs => Some(Some((verified, Digest::of(replies.front().map_or(&[], |reply| reply))))),
+            Health::Differs => Some(Some((
+                verified,
+                Digest::of(replies.front().map_or(&[], |reply| reply)),
+            ))),
             _ => None,
         }
     }
 
     fn begin(&mut self, version: Edition, verified: Index, started: Result<(), String>) {
         let health = started.map_or_else(Health::Stillborn, |()| Health::Fine);
-        (self.state, self.saved_at) = (State { version, health, verified, ..State::default() }, self.program.busy());
+        (self.state, self.saved_at) = (
+            State {
+                version,
+                health,
+                verified,
+                ..State::default()
+            },
+            self.program.busy(),
+        );
     }
 
     fn run(&mut self, first: Index, steps: &[Step], limit: Duration) {
-        let (Some(known), began) = (self.state.verified.checked_sub(first), self.program.busy()) else { return };
+        let (Some(known), began) = (self.state.verified.checked_sub(first), self.program.busy())
+        else {
+            return;
+        };
         for (index, step) in (first..).zip(steps).skip(known as usize) {
             let is_next = index == self.state.applied();
             let is_weary = self.program.busy() - began >= BATCH || self.state.is_weary();
             match (&self.state.health, step.expected) {
-                (Health::Fine, Some(Expected::Void)) if is_next && self.state.waits_for.is_none() => {
+                (Health::Fine, Some(Expected::Void))
+                    if is_next && self.state.waits_for.is_none() =>
+                {
                     self.state.verified += 1;
                     continue;
                 }
-                (Health::Fine, _) if is_next && (!is_weary || self.state.waits_for.is_some()) => self.execute(step, limit),
+                (Health::Fine, _) if is_next && (!is_weary || self.state.waits_for.is_some()) => {
+                    self.execute(step, limit)
+                }
                 (Health::Fine | Health::Died(_), _) if !is_next => {}
                 _ => return,
             }
@@ -350,12 +421,16 @@ impl<P: Program> Member<P> {
 
     /// Continues a call as far as the answers to its nested calls are known.
     fn execute(&mut self, step: &Step, limit: Duration) {
-        let (is_excused, unknown) =
-            (step.expected == Some(Expected::Anything), Err("the first program has not made this call".into()));
+        let (is_excused, unknown) = (
+            step.expected == Some(Expected::Anything),
+            Err("the first program has not made this call".into()),
+        );
         loop {
             let (count, heard) = match (&self.state.waits_for, &step.line) {
                 (Some((count, call)), _) => match step.nested.get(*count) {
-                    Some((digest, answer)) if *digest == call.digest() => (count + 1, Heard::Answer(answer)),
+                    Some((digest, answer)) if *digest == call.digest() => {
+                        (count + 1, Heard::Answer(answer))
+                    }
                     _ if is_excused => (count + 1, Heard::Answer(&unknown)),
                     _ => return,
                 },
@@ -365,9 +440,12 @@ impl<P: Program> Member<P> {
             self.state.waits_for = None;
             match self.program.tell(heard, limit) {
                 Ok(Said::Reply(reply)) => return self.state.replies.push_back(reply),
-                Ok(Said::Call(call)) if count < NESTED_MAX => self.state.waits_for = Some((count, call)),
+                Ok(Said::Call(call)) if count < NESTED_MAX => {
+                    self.state.waits_for = Some((count, call))
+                }
                 Ok(Said::Call(_)) => {
-                    return self.state.health = Health::Died(format!("has made more than {NESTED_MAX} calls in one"));
+                    return self.state.health =
+                        Health::Died(format!("has made more than {NESTED_MAX} calls in one"));
                 }
                 Err(why) => return self.state.health = Health::Died(why),
             }

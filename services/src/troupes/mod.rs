@@ -1,10 +1,12 @@
 //! Troupes: replicas of a program that reads a line, and answers with a line.
 //!
-//! A troupe has one resource group for its *leader*, and one for each *member*. The leader logs each call, sends it to the
-//! members, and logs the reply of their majority as the call's *verdict*.
+//! A troupe has one resource group for its *leader*, and one for each *member*. The leader logs
+//! each call, sends it to the members, and logs the reply of their majority as the call's
+//! *verdict*.
 //!
-//! - The cores: `log` has the calls and verdicts, `voter` counts the replies and plans each member's next step, and [`member`]
-//!   runs a program for the leader. `trial` says when a member tries a replay.
+//! - The cores: `log` has the calls and verdicts, `voter` counts the replies and plans each
+//!   member's next step, and [`member`] runs a program for the leader. `trial` says when a member
+//!   tries a replay.
 //! - `leader` runs the first two in its owner's daemon, and `http` serves the callers on each node.
 //! - `place` keeps the members apart, and `shell` is the shim of a member.
 
@@ -57,7 +59,10 @@ impl Call {
     /// # Errors
     /// If the line or the id is none.
     pub fn new(id: Option<&[u8]>, line: &[u8]) -> Result<Call, String> {
-        let line = line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n")).unwrap_or(line);
+        let line = line
+            .strip_suffix(b"\r\n")
+            .or_else(|| line.strip_suffix(b"\n"))
+            .unwrap_or(line);
         if line.len() > LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err("a call must be one line of at most 1 MiB".into());
         }
@@ -65,7 +70,11 @@ impl Call {
             return Err(format!("an id must have 1 to {ID_BYTES_MAX} bytes"));
         }
         // The ids that the cluster makes begin with other words.
-        Ok(Call { id: id.map(|id| [b"user ", id].concat().into()), line: Bytes::copy_from_slice(line), callers: Vec::new() })
+        Ok(Call {
+            id: id.map(|id| [b"user ", id].concat().into()),
+            line: Bytes::copy_from_slice(line),
+            callers: Vec::new(),
+        })
     }
 }
 
@@ -87,8 +96,14 @@ impl std::fmt::Display for Refusal {
         match self {
             Refusal::Conflict => write!(f, "an earlier call had this id, and another line"),
             Refusal::Void(why) => write!(f, "the call is void, because {why}"),
-            Refusal::Full => write!(f, "the call has no effect, because its log or the pool is full; see 'pulsar status'"),
-            Refusal::Unknown => write!(f, "the troupe does not answer; repeat the call with the same id"),
+            Refusal::Full => write!(
+                f,
+                "the call has no effect, because its log or the pool is full; see 'pulsar status'"
+            ),
+            Refusal::Unknown => write!(
+                f,
+                "the troupe does not answer; repeat the call with the same id"
+            ),
         }
     }
 }
@@ -97,20 +112,39 @@ impl std::fmt::Display for Refusal {
 pub type Answer = Result<Bytes, Refusal>;
 
 impl Services {
-    pub(crate) async fn call_troupe(&self, name: &Name, born: Edition, call: &Call, patience: Duration) -> Answer {
-        let answer = async { self.calls.call(name, born, postcard::to_stdvec(call).ok()?.into(), patience).await };
-        answer.await.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or(Err(Refusal::Unknown))
+    pub(crate) async fn call_troupe(
+        &self,
+        name: &Name,
+        born: Edition,
+        call: &Call,
+        patience: Duration,
+    ) -> Answer {
+        let answer = async {
+            self.calls
+                .call(name, born, postcard::to_stdvec(call).ok()?.into(), patience)
+                .await
+        };
+        answer
+            .await
+            .and_then(|bytes| postcard::from_bytes(&bytes).ok())
+            .unwrap_or(Err(Refusal::Unknown))
     }
 }
 
 /// Passes the leader's orders on to a member's shim, one at a time.
 pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
     let services = &checkpointer.services;
-    let (mut inbox, mut order) = (services.calls.open(&checkpointer.service.name, checkpointer.term), None);
+    let (mut inbox, mut order) = (
+        services
+            .calls
+            .open(&checkpointer.service.name, checkpointer.term),
+        None,
+    );
     loop {
         checkpointer.report(|inside| inside.phase = Phase::Unknown);
         let mut pipe = checkpointer.attach().await;
-        if !matches!(pipe.from.recv().await, Some(FromShim::Hello(born, _)) if born == checkpointer.service.born) {
+        if !matches!(pipe.from.recv().await, Some(FromShim::Hello(born, _)) if born == checkpointer.service.born)
+        {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         }
@@ -125,8 +159,13 @@ pub(crate) async fn relay(checkpointer: Checkpointer) -> Infallible {
             }
             let Some(call) = &order else { break };
             let may_copy = services.criu() == Some(Trial::Passed);
-            let _ = pipe.to.send(ToShim::Order(call.body.clone(), may_copy)).await;
-            let Some(FromShim::Member(report)) = pipe.from.recv().await else { break };
+            let _ = pipe
+                .to
+                .send(ToShim::Order(call.body.clone(), may_copy))
+                .await;
+            let Some(FromShim::Member(report)) = pipe.from.recv().await else {
+                break;
+            };
             services.calls.answer(call, report);
             order = None;
         }

@@ -44,27 +44,52 @@ impl Roster {
     /// The state of a leader that serves calls.
     pub(crate) fn state(&self) -> (ServiceState, Reason) {
         match self {
-            Roster { is_stuck: true, failure: Some(why), .. } => (ServiceState::Stuck, Reason::NoMembers(why.clone())),
-            Roster { has_majority: false, .. } => (ServiceState::Starting, Reason::NoMajority),
+            Roster {
+                is_stuck: true,
+                failure: Some(why),
+                ..
+            } => (ServiceState::Stuck, Reason::NoMembers(why.clone())),
+            Roster {
+                has_majority: false,
+                ..
+            } => (ServiceState::Starting, Reason::NoMajority),
             _ => (ServiceState::Running, Reason::None),
         }
     }
 
     /// Says why a troupe has refused this edition of its program, and what helps.
     pub(crate) fn refusal(&self, name: &Name, edition: Edition) -> Option<(String, String)> {
-        let (_, why) = self.refused.as_ref().filter(|(refused, _)| *refused == edition)?;
+        let (_, why) = self
+            .refused
+            .as_ref()
+            .filter(|(refused, _)| *refused == edition)?;
         let advice = if self.refused_differs {
-            format!("'pulsar troupe restart {name} --accept-loss' with the new command takes it anyway")
+            format!(
+                "'pulsar troupe restart {name} --accept-loss' with the new command takes it anyway"
+            )
         } else {
             format!("'pulsar troupe logs {name}' shows its output")
         };
-        Some((format!("troupe {name} keeps its old program, because the new one {why}"), advice))
+        Some((
+            format!("troupe {name} keeps its old program, because the new one {why}"),
+            advice,
+        ))
     }
 
     /// The same without the figures that change with each call.
     pub(crate) fn health(&self) -> Roster {
-        let members = self.members.iter().map(|(standing, _)| (*standing, 0)).collect();
-        Roster { calls: 0, disagreements: 0, log_bytes: 0, members, ..self.clone() }
+        let members = self
+            .members
+            .iter()
+            .map(|(standing, _)| (*standing, 0))
+            .collect();
+        Roster {
+            calls: 0,
+            disagreements: 0,
+            log_bytes: 0,
+            members,
+            ..self.clone()
+        }
     }
 }
 
@@ -74,80 +99,178 @@ impl World {
     }
 
     /// The members of a troupe, each with the number of its calls.
-    fn members<'a>(&'a self, leader: &'a Service) -> impl Iterator<Item = (&'a Service, Standing, u64)> {
-        let said = self.roster(leader).map_or(&[][..], |roster| &roster.members);
-        self.catalog.parts(&leader.name).filter(|part| part.kind() == GroupKind::Member).enumerate().map(|(at, part)| {
-            let (standing, applied) =
-                said.get(at).copied().filter(|_| self.holder(&part.group).is_some()).unwrap_or((Standing::Absent, 0));
-            (part, standing, applied)
-        })
+    fn members<'a>(
+        &'a self,
+        leader: &'a Service,
+    ) -> impl Iterator<Item = (&'a Service, Standing, u64)> {
+        let said = self
+            .roster(leader)
+            .map_or(&[][..], |roster| &roster.members);
+        self.catalog
+            .parts(&leader.name)
+            .filter(|part| part.kind() == GroupKind::Member)
+            .enumerate()
+            .map(|(at, part)| {
+                let (standing, applied) = said
+                    .get(at)
+                    .copied()
+                    .filter(|_| self.holder(&part.group).is_some())
+                    .unwrap_or((Standing::Absent, 0));
+                (part, standing, applied)
+            })
     }
 
     /// Adds the members and their figures to the status of a troupe.
     pub(crate) fn add_members(&self, leader: &Service, summary: &mut ServiceStatus) {
-        (summary.calls, summary.disagreements) = self.roster(leader).map(|roster| (roster.calls, roster.disagreements)).unzip();
-        (summary.log_bytes, summary.max_log_bytes) = (self.roster(leader).map(|roster| roster.log_bytes), leader.spec.max_log());
-        if summary.reason.is_empty() && summary.log_bytes.zip(summary.max_log_bytes).is_some_and(|(bytes, most)| bytes >= most) {
+        (summary.calls, summary.disagreements) = self
+            .roster(leader)
+            .map(|roster| (roster.calls, roster.disagreements))
+            .unzip();
+        (summary.log_bytes, summary.max_log_bytes) = (
+            self.roster(leader).map(|roster| roster.log_bytes),
+            leader.spec.max_log(),
+        );
+        if summary.reason.is_empty()
+            && summary
+                .log_bytes
+                .zip(summary.max_log_bytes)
+                .is_some_and(|(bytes, most)| bytes >= most)
+        {
             summary.reason = "refuses calls".into();
         }
         for (part, state, applied) in self.members(leader) {
-            let node = self.holder(&part.group).map(|node| node_name(&self.config, node));
-            summary.members.push(MemberStatus { node, state, applied });
+            let node = self
+                .holder(&part.group)
+                .map(|node| node_name(&self.config, node));
+            summary.members.push(MemberStatus {
+                node,
+                state,
+                applied,
+            });
         }
     }
 
-    pub(crate) fn troupe_problem(&self, leader: &Service, status: &ServiceStatus) -> Option<Problem> {
-        let all = [self.member_problem(leader, status), self.log_problem(leader), self.replay_problem(leader)];
-        all.into_iter().flatten().min_by_key(|problem| std::cmp::Reverse(problem.level))
+    pub(crate) fn troupe_problem(
+        &self,
+        leader: &Service,
+        status: &ServiceStatus,
+    ) -> Option<Problem> {
+        let all = [
+            self.member_problem(leader, status),
+            self.log_problem(leader),
+            self.replay_problem(leader),
+        ];
+        all.into_iter()
+            .flatten()
+            .min_by_key(|problem| std::cmp::Reverse(problem.level))
     }
 
     fn log_problem(&self, leader: &Service) -> Option<Problem> {
         let (name, bytes) = (&leader.name, self.roster(leader)?.log_bytes);
         let (level, state) = match leader.spec.max_log() {
             Some(most) if bytes >= most => (Level::Bad, "so the troupe refuses calls".into()),
-            Some(most) if bytes >= most - most / 5 => {
-                (Level::Warning, format!("and the troupe refuses calls from {} on", human(most)))
-            }
+            Some(most) if bytes >= most - most / 5 => (
+                Level::Warning,
+                format!("and the troupe refuses calls from {} on", human(most)),
+            ),
             None if bytes >= super::spec::LOG_BYTES => (Level::Warning, "and has no limit".into()),
             _ => return None,
         };
         let what = format!("the log of troupe {name} takes {}, {state}", human(bytes));
-        Some(Problem { code: "troupe_full".into(), level, what, action: "set a larger max_log with 'pulsar apply'".into() })
+        Some(Problem {
+            code: "troupe_full".into(),
+            level,
+            what,
+            action: "set a larger max_log with 'pulsar apply'".into(),
+        })
     }
 
     fn replay_problem(&self, leader: &Service) -> Option<Problem> {
         let (name, call) = (&leader.name, self.roster(leader)?.differs? + 1);
-        let what = format!("a replay gives another reply to call {call} of troupe {name}, so it is stuck if most members die");
-        let action = format!(
-            "remove clocks and files from the replies, and run 'pulsar troupe restart {name} --accept-loss' with the new program"
+        let what = format!(
+            "a replay gives another reply to call {call} of troupe {name}, so it is stuck if most \
+             members die"
         );
-        Some(Problem { code: "troupe_diverging".into(), level: Level::Warning, what, action })
+        let action = format!(
+            "remove clocks and files from the replies, and run 'pulsar troupe restart {name} \
+             --accept-loss' with the new program"
+        );
+        Some(Problem {
+            code: "troupe_diverging".into(),
+            level: Level::Warning,
+            what,
+            action,
+        })
     }
 
     fn member_problem(&self, leader: &Service, status: &ServiceStatus) -> Option<Problem> {
         let name = &leader.name;
-        let look = format!("'pulsar troupe status {name}' and 'pulsar troupe logs {name}' show more");
-        let degraded = |level, what, action| Some(Problem { code: "troupe_degraded".into(), level, what, action });
-        let diverging = |what, action| Some(Problem { code: "troupe_diverging".into(), level: Level::Warning, what, action });
+        let look =
+            format!("'pulsar troupe status {name}' and 'pulsar troupe logs {name}' show more");
+        let degraded = |level, what, action| {
+            Some(Problem {
+                code: "troupe_degraded".into(),
+                level,
+                what,
+                action,
+            })
+        };
+        let diverging = |what, action| {
+            Some(Problem {
+                code: "troupe_diverging".into(),
+                level: Level::Warning,
+                what,
+                action,
+            })
+        };
         match (status.state, self.roster(leader)) {
             (ServiceState::Stuck, _) => {
-                let action =
-                    format!("correct the program, and run 'pulsar troupe restart {name}'; --accept-loss takes other replies");
-                degraded(Level::Bad, format!("troupe {name} {}", status.reason), action)
+                let action = format!(
+                    "correct the program, and run 'pulsar troupe restart {name}'; --accept-loss \
+                     takes other replies"
+                );
+                degraded(
+                    Level::Bad,
+                    format!("troupe {name} {}", status.reason),
+                    action,
+                )
             }
-            (ServiceState::Running, Some(roster @ Roster { refused: Some((edition, _)), .. })) => {
+            (
+                ServiceState::Running,
+                Some(
+                    roster @ Roster {
+                        refused: Some((edition, _)),
+                        ..
+                    },
+                ),
+            ) => {
                 let (what, advice) = roster.refusal(name, *edition)?;
                 diverging(what, format!("apply the old command again; {advice}"))
             }
-            (ServiceState::Running, Some(Roster { is_diverging: true, .. })) => {
+            (
+                ServiceState::Running,
+                Some(Roster {
+                    is_diverging: true, ..
+                }),
+            ) => {
                 let action = format!(
-                    "look for clocks, random numbers and parallel nested calls in the program, or for a bad machine in 'pulsar events'; {look}"
+                    "look for clocks, random numbers and parallel nested calls in the program, or \
+                     for a bad machine in 'pulsar events'; {look}"
                 );
-                diverging(format!("the members of troupe {name} often disagree"), action)
+                diverging(
+                    format!("the members of troupe {name} often disagree"),
+                    action,
+                )
             }
             (ServiceState::Running, roster) => {
-                let (part, standing, _) = self.members(leader).find(|(_, standing, _)| *standing != Standing::Current)?;
-                let why = match (standing, roster.and_then(|roster| roster.failure.as_ref()), self.state_of(part).1) {
+                let (part, standing, _) = self
+                    .members(leader)
+                    .find(|(_, standing, _)| *standing != Standing::Current)?;
+                let why = match (
+                    standing,
+                    roster.and_then(|roster| roster.failure.as_ref()),
+                    self.state_of(part).1,
+                ) {
                     (Standing::Absent, _, Reason::None) => "does not answer".into(),
                     (Standing::Absent, _, reason) => reason.to_string(),
                     (_, Some(why), _) => format!("cannot be rebuilt, because its program {why}"),
@@ -155,7 +278,11 @@ impl World {
                 };
                 degraded(Level::Warning, format!("{} {why}", part.title()), look)
             }
-            _ => degraded(Level::Bad, format!("troupe {name} {}", status.reason), format!("its callers wait; {look}")),
+            _ => degraded(
+                Level::Bad,
+                format!("troupe {name} {}", status.reason),
+                format!("its callers wait; {look}"),
+            ),
         }
     }
 }

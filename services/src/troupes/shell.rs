@@ -1,13 +1,17 @@
-//! The shim of a troupe's member. The program reads calls from one pipe, and writes replies to another one.
+//! The shim of a troupe's member. The program reads calls from one pipe, and writes replies to
+//! another one.
 //!
-//! `pulsar troupe call` finds a socket of the shim in `PULSAR_TROUPE`, and makes its call through that.
+//! `pulsar troupe call` finds a socket of the shim in `PULSAR_TROUPE`, and makes its call through
+//! that.
 
 use super::LINE_BYTES_MAX;
 use super::member::{Heard, Member, Nested, NestedAnswer, Program, Said};
 use crate::checkpoints::shell::criu::Criu;
 use crate::checkpoints::shell::inspect::{Bounds, is_idle};
 use crate::checkpoints::shell::job::Job;
-use crate::checkpoints::shell::{Address, Daemon, SCRATCH, TICK, criu, furnish, must_end, wait_for};
+use crate::checkpoints::shell::{
+    Address, Daemon, SCRATCH, TICK, criu, furnish, must_end, wait_for,
+};
 use crate::checkpoints::shim::{FromShim, ToShim};
 use crate::programs::shell::launch::{Plan, lend_stderr};
 use crate::programs::shell::log;
@@ -27,7 +31,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const VARIABLE: &str = "PULSAR_TROUPE";
-/// The pause between two looks at a program that starts, and the number of looks at which it must be idle.
+/// The pause between two looks at a program that starts, and the number of looks at which it must
+/// be idle.
 const IDLE: (Duration, u32) = (Duration::from_millis(10), 5);
 
 /// Makes a call from inside a member. `None` anywhere else.
@@ -35,7 +40,10 @@ const IDLE: (Duration, u32) = (Duration::from_millis(10), 5);
 /// # Errors
 /// The inner error is a sentence.
 pub fn call_from_member(nested: &Nested) -> Option<io::Result<NestedAnswer>> {
-    let call = |mut shim: UnixStream| shim.write_all(&wire::frame(nested)?).and_then(|()| wire::read_frame(&mut shim));
+    let call = |mut shim: UnixStream| {
+        shim.write_all(&wire::frame(nested)?)
+            .and_then(|()| wire::read_frame(&mut shim))
+    };
     Some(UnixStream::connect(std::env::var_os(VARIABLE)?).and_then(call))
 }
 
@@ -76,8 +84,14 @@ pub(crate) fn run(address: &Address, mut plan: Plan) -> io::Result<()> {
     callers.set_nonblocking(true)?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     plan.env.insert(VARIABLE.into(), path);
-    let mut member =
-        Member::new(Lines { plan, criu: Criu::new(false)?, callers, running: None, resting: None, busy: Duration::ZERO });
+    let mut member = Member::new(Lines {
+        plan,
+        criu: Criu::new(false)?,
+        callers,
+        running: None,
+        resting: None,
+        busy: Duration::ZERO,
+    });
     while !must_end() {
         wait_for(daemon.fds().chain([io::stdout().as_fd()]), 10 * TICK);
         if daemon.accept() {
@@ -85,7 +99,9 @@ pub(crate) fn run(address: &Address, mut plan: Plan) -> io::Result<()> {
         } else if daemon.has_message()
             && let Some(ToShim::Order(order, may_copy)) = daemon.receive()
         {
-            let report = member.obey(&order, may_copy).ok_or_else(|| io::Error::other("has failed too often on this node"))?;
+            let report = member
+                .obey(&order, may_copy)
+                .ok_or_else(|| io::Error::other("has failed too often on this node"))?;
             daemon.send(&FromShim::Member(report));
         }
     }
@@ -100,11 +116,16 @@ struct Watch {
 
 impl Watch {
     fn new() -> Watch {
-        Watch { last: Instant::now(), passed: Duration::ZERO }
+        Watch {
+            last: Instant::now(),
+            passed: Duration::ZERO,
+        }
     }
 
     fn passed(&mut self) -> Duration {
-        self.passed += std::mem::replace(&mut self.last, Instant::now()).elapsed().min(2 * TICK);
+        self.passed += std::mem::replace(&mut self.last, Instant::now())
+            .elapsed()
+            .min(2 * TICK);
         self.passed
     }
 }
@@ -116,7 +137,13 @@ impl Running {
         [input.as_fd(), output.as_fd()]
             .into_iter()
             .try_for_each(|own| fcntl(own, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map(drop))?;
-        Ok(Running { job: make(its_input, its_output)?, input, output, unread: Vec::new(), caller: None })
+        Ok(Running {
+            job: make(its_input, its_output)?,
+            input,
+            output,
+            unread: Vec::new(),
+            caller: None,
+        })
     }
 
     /// Writes to the program until it replies, or makes a call.
@@ -129,30 +156,62 @@ impl Running {
     ) -> Result<Said, String> {
         let (mut searched, mut buffer) = (0, [0; 16 << 10]);
         loop {
-            if let Some(end) = self.unread[searched..].iter().position(|byte| *byte == b'\n').filter(|_| unsent.is_empty()) {
+            if let Some(end) = self.unread[searched..]
+                .iter()
+                .position(|byte| *byte == b'\n')
+                .filter(|_| unsent.is_empty())
+            {
                 let rest = self.unread.split_off(searched + end + 1);
-                return Ok(Said::Reply(Bytes::from(std::mem::replace(&mut self.unread, rest)).slice(..searched + end)));
+                return Ok(Said::Reply(
+                    Bytes::from(std::mem::replace(&mut self.unread, rest)).slice(..searched + end),
+                ));
             }
-            searched = if unsent.is_empty() { self.unread.len() } else { 0 };
+            searched = if unsent.is_empty() {
+                self.unread.len()
+            } else {
+                0
+            };
             if self.unread.len() > LINE_BYTES_MAX {
                 return Err("has written a line of more than 1 MiB".into());
             }
             if watch.passed() >= limit {
-                return Err(format!("has not replied within {}; it must flush each line", humantime::format_duration(limit)));
+                return Err(format!(
+                    "has not replied within {}; it must flush each line",
+                    humantime::format_duration(limit)
+                ));
             }
-            unsent = &unsent[(!unsent.is_empty()).then(|| self.input.write(unsent).ok()).flatten().unwrap_or(0)..];
-            let mut fds =
-                Vec::from([self.output.as_fd(), callers.as_fd(), self.job.fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
-            fds.extend((!unsent.is_empty()).then(|| PollFd::new(self.input.as_fd(), PollFlags::POLLOUT)));
-            let _ = poll(&mut fds, PollTimeout::try_from(TICK).unwrap_or(PollTimeout::MAX));
+            unsent = &unsent[(!unsent.is_empty())
+                .then(|| self.input.write(unsent).ok())
+                .flatten()
+                .unwrap_or(0)..];
+            let mut fds = Vec::from(
+                [self.output.as_fd(), callers.as_fd(), self.job.fd()]
+                    .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
+            );
+            fds.extend(
+                (!unsent.is_empty()).then(|| PollFd::new(self.input.as_fd(), PollFlags::POLLOUT)),
+            );
+            let _ = poll(
+                &mut fds,
+                PollTimeout::try_from(TICK).unwrap_or(PollTimeout::MAX),
+            );
             match self.output.read(&mut buffer) {
                 Ok(count @ 1..) => self.unread.extend_from_slice(&buffer[..count]),
-                Ok(0) => return Err(self.job.status_soon().map_or("has closed its output".into(), describe)),
+                Ok(0) => {
+                    return Err(self
+                        .job
+                        .status_soon()
+                        .map_or("has closed its output".into(), describe));
+                }
                 Err(_) => {
                     if let Some(status) = self.job.status() {
                         return Err(describe(status));
                     }
-                    if let Some(call) = unsent.is_empty().then(|| self.take_call(callers, limit)).flatten() {
+                    if let Some(call) = unsent
+                        .is_empty()
+                        .then(|| self.take_call(callers, limit))
+                        .flatten()
+                    {
                         return Ok(Said::Call(call));
                     }
                 }
@@ -163,8 +222,14 @@ impl Running {
     /// The program has no privileges, so this trusts no length.
     fn take_call(&mut self, callers: &UnixListener, limit: Duration) -> Option<Nested> {
         let (mut caller, mut length) = (callers.accept().ok()?.0, [0; 4]);
-        caller.set_read_timeout(Some(limit)).and_then(|()| caller.set_write_timeout(Some(limit))).ok()?;
-        caller.read_exact(&mut length).ok().filter(|()| u32::from_le_bytes(length) as usize <= 2 * LINE_BYTES_MAX)?;
+        caller
+            .set_read_timeout(Some(limit))
+            .and_then(|()| caller.set_write_timeout(Some(limit)))
+            .ok()?;
+        caller
+            .read_exact(&mut length)
+            .ok()
+            .filter(|()| u32::from_le_bytes(length) as usize <= 2 * LINE_BYTES_MAX)?;
         let call = wire::read_frame(&mut length.chain(&caller)).ok()?;
         self.caller = Some(caller);
         Some(call)
@@ -178,9 +243,15 @@ fn why(error: io::Error) -> String {
 impl Program for Lines {
     fn start(&mut self, command: &[String], limit: Duration) -> Result<(), String> {
         (self.running, self.plan.command) = (None, command.into());
-        let start = if self.resting.is_some() { Job::start_second } else { Job::start };
+        let start = if self.resting.is_some() {
+            Job::start_second
+        } else {
+            Job::start
+        };
         let running = Running::new(|input, output| start(&self.plan, input.into(), output.into()));
-        let running = self.running.insert(running.map_err(|error| format!("cannot start: {}", why(error)))?);
+        let running = self
+            .running
+            .insert(running.map_err(|error| format!("cannot start: {}", why(error)))?);
         let (mut watch, mut idle) = (Watch::new(), 0);
         while idle < IDLE.1 && watch.passed() < limit {
             wait_for([running.job.fd()], IDLE.0);
@@ -192,13 +263,17 @@ impl Program for Lines {
         // Each caller would get the reply to the call before.
         if matches!((&running.output).read(&mut [0]), Ok(1..)) {
             self.running = None;
-            return Err("has written to its standard output before the first call; use standard error".into());
+            return Err(
+                "has written to its standard output before the first call; use standard error"
+                    .into(),
+            );
         }
         Ok(())
     }
 
     fn is_alive(&mut self) -> bool {
-        self.running.take_if(|running| running.job.status().is_some());
+        self.running
+            .take_if(|running| running.job.status().is_some());
         self.running.is_some()
     }
 
@@ -207,7 +282,10 @@ impl Program for Lines {
         let line = match heard {
             Heard::Line(line) => [line, b"\n"].concat(),
             Heard::Answer(answer) => {
-                running.caller.take().map(|mut caller| caller.write_all(&wire::frame(answer)?));
+                running
+                    .caller
+                    .take()
+                    .map(|mut caller| caller.write_all(&wire::frame(answer)?));
                 Vec::new()
             }
         };
@@ -230,21 +308,48 @@ impl Program for Lines {
     }
 
     fn save(&mut self) -> Result<Vec<u8>, String> {
-        let (running, bounds) = (self.running.as_mut().ok_or("has ended")?, Bounds { dir: None, addresses: &[] });
+        let (running, bounds) = (
+            self.running.as_mut().ok_or("has ended")?,
+            Bounds {
+                dir: None,
+                addresses: &[],
+            },
+        );
         let mut save = || {
-            let halted =
-                self.criu.dump(&running.job).map_err(|error| bounds.inspect(running.job.pid, None).err().unwrap_or(error))?;
+            let halted = self
+                .criu
+                .dump(&running.job)
+                .map_err(|error| bounds.inspect(running.job.pid, None).err().unwrap_or(error))?;
             let found = bounds.inspect(running.job.pid, Some(halted.pid()));
             // The end of the pipe shows as an error.
-            let _ = (&running.output).take(LINE_BYTES_MAX as u64).read_to_end(&mut running.unread);
+            let _ = (&running.output)
+                .take(LINE_BYTES_MAX as u64)
+                .read_to_end(&mut running.unread);
             halted.resume().and(found)?;
-            let read =
-                |entry: fs::DirEntry| Ok((entry.file_name().to_string_lossy().into_owned(), fs::read(entry.path())?.into()));
-            let files = fs::read_dir(&self.criu.images)?.map(|entry| read(entry?)).collect::<io::Result<_>>()?;
-            let [input, output, errors] = [running.input.as_fd(), running.output.as_fd(), io::stderr().as_fd()].map(criu::label);
-            let image =
-                Image { files, pid: running.job.pid, labels: [input?, output?, errors?], unread: running.unread.clone().into() };
-            self.criu.clear().and_then(|()| postcard::to_stdvec(&image).map_err(io::Error::other))
+            let read = |entry: fs::DirEntry| {
+                Ok((
+                    entry.file_name().to_string_lossy().into_owned(),
+                    fs::read(entry.path())?.into(),
+                ))
+            };
+            let files = fs::read_dir(&self.criu.images)?
+                .map(|entry| read(entry?))
+                .collect::<io::Result<_>>()?;
+            let [input, output, errors] = [
+                running.input.as_fd(),
+                running.output.as_fd(),
+                io::stderr().as_fd(),
+            ]
+            .map(criu::label);
+            let image = Image {
+                files,
+                pid: running.job.pid,
+                labels: [input?, output?, errors?],
+                unread: running.unread.clone().into(),
+            };
+            self.criu
+                .clear()
+                .and_then(|()| postcard::to_stdvec(&image).map_err(io::Error::other))
         };
         save().map_err(|error| format!("cannot be checkpointed: {}", why(error)))
     }
@@ -252,20 +357,36 @@ impl Program for Lines {
     fn restore(&mut self, image: &[u8]) -> Result<(), String> {
         self.running = None;
         let restore = || {
-            let Image { files, pid, labels: [input, output, errors], unread } =
-                postcard::from_bytes(image).map_err(io::Error::other)?;
-            self.criu.clear().and_then(|()| lend_stderr(&self.plan.user))?;
-            files.iter().try_for_each(|(name, bytes)| fs::write(self.criu.images.join(name.replace('/', "_")), bytes))?;
+            let Image {
+                files,
+                pid,
+                labels: [input, output, errors],
+                unread,
+            } = postcard::from_bytes(image).map_err(io::Error::other)?;
+            self.criu
+                .clear()
+                .and_then(|()| lend_stderr(&self.plan.user))?;
+            files.iter().try_for_each(|(name, bytes)| {
+                fs::write(self.criu.images.join(name.replace('/', "_")), bytes)
+            })?;
             let running = Running::new(|its_input, its_output| {
                 self.criu.restore(
                     pid,
-                    &[(&input, its_input.as_fd()), (&output, its_output.as_fd()), (&errors, io::stderr().as_fd())],
+                    &[
+                        (&input, its_input.as_fd()),
+                        (&output, its_output.as_fd()),
+                        (&errors, io::stderr().as_fd()),
+                    ],
                     || Ok(()),
                 )
             });
-            running.map(|running| Running { unread: unread.into(), ..running })
+            running.map(|running| Running {
+                unread: unread.into(),
+                ..running
+            })
         };
-        self.running = Some(restore().map_err(|error| format!("cannot be restored: {}", why(error)))?);
+        self.running =
+            Some(restore().map_err(|error| format!("cannot be restored: {}", why(error)))?);
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Decides when a member tries a replay beside its running program.
 //!
-//! Members that read the same clock agree, so their troupe seems well until most of them die. The trial shows the fault at once.
+//! Members that read the same clock agree, so their troupe seems well until most of them die. The
+//! trial shows the fault at once.
 
 use super::member::Index;
 use crate::groups::catalog::Edition;
@@ -9,7 +10,8 @@ use tokio::time::Instant;
 
 /// The trials cover this many calls from the start of the log.
 const CALLS_MAX: Index = 100;
-/// The first and the longest pause between a call and its trial. After them, a clock shows another second, or another minute.
+/// The first and the longest pause between a call and its trial. After them, a clock shows another
+/// second, or another minute.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(64));
 
 /// The trials of one version of the program, in one term.
@@ -27,17 +29,30 @@ pub(super) struct Trials {
 
 impl Trials {
     /// Returns the number of calls that a member should replay now.
-    pub(super) fn take_due(&mut self, version: Edition, decided: Index, now: Instant) -> Option<Index> {
+    pub(super) fn take_due(
+        &mut self,
+        version: Edition,
+        decided: Index,
+        now: Instant,
+    ) -> Option<Index> {
         if version != self.version {
-            *self = Trials { version, ..Trials::default() };
+            *self = Trials {
+                version,
+                ..Trials::default()
+            };
         }
         let calls = decided.min(CALLS_MAX);
         if calls == 0 || self.tried == (calls, true) {
             return None;
         }
-        self.next.take_if(|(next, _)| *next == self.tried.0 && calls > *next);
+        self.next
+            .take_if(|(next, _)| *next == self.tried.0 && calls > *next);
         let (calls, since) = *self.next.get_or_insert((calls, now));
-        let pause = if calls == self.tried.0 { PAUSE.1 } else { (PAUSE.0 * (1 << self.count.min(5))).min(PAUSE.1) };
+        let pause = if calls == self.tried.0 {
+            PAUSE.1
+        } else {
+            (PAUSE.0 * (1 << self.count.min(5))).min(PAUSE.1)
+        };
         (now >= since + pause).then(|| {
             (self.count, self.tried, self.next) = (self.count + 1, (calls, pause == PAUSE.1), None);
             calls
@@ -53,7 +68,19 @@ mod tests {
     fn trials_come_soon_and_then_end() {
         let (mut trials, began) = (Trials::default(), Instant::now());
         let decided = |second| if second < 10 { 1 } else { 500 };
-        let due = |second| Some((second, trials.take_due(Edition(1), decided(second), began + Duration::from_secs(second))?));
-        assert_eq!(Vec::from_iter((0..1000).filter_map(due)), [(2, 1), (14, 100), (79, 100)]);
+        let due = |second| {
+            Some((
+                second,
+                trials.take_due(
+                    Edition(1),
+                    decided(second),
+                    began + Duration::from_secs(second),
+                )?,
+            ))
+        };
+        assert_eq!(
+            Vec::from_iter((0..1000).filter_map(due)),
+            [(2, 1), (14, 100), (79, 100)]
+        );
     }
 }

@@ -2,10 +2,14 @@
 //!
 //! Invariants:
 //! - A reply counts only if all earlier replies of its member equal their verdicts.
-//! - A reply counts only while its member is present. Its node may take another resource group, and would then have two votes.
-//! - A verdict has a majority, or an image that contains its call. So a replay from the newest image can reach every verdict.
-//! - The log takes a version only when a member has reached every verdict in it. Each later reply needs a vote of that version.
-//! - A member gets a new program only while its old one has no vote that counts, or the others can do without it.
+//! - A reply counts only while its member is present. Its node may take another resource group, and
+//!   would then have two votes.
+//! - A verdict has a majority, or an image that contains its call. So a replay from the newest
+//!   image can reach every verdict.
+//! - The log takes a version only when a member has reached every verdict in it. Each later reply
+//!   needs a vote of that version.
+//! - A member gets a new program only while its old one has no vote that counts, or the others can
+//!   do without it.
 
 use super::log::{Entry, Log, Version};
 use super::member::{Health, Index, Nested, State, Step};
@@ -60,7 +64,8 @@ pub(super) enum Plan {
     /// Wait for news, and then ask for its state.
     Rest,
     Run(Index, Vec<Step>),
-    /// Run the calls from this index on, which are only in the journal. The second number is [`Version::excused`].
+    /// Run the calls from this index on, which are only in the journal. The second number is
+    /// [`Version::excused`].
     Replay(Index, Index),
     Start(Version),
     Restore,
@@ -102,7 +107,8 @@ pub(super) struct ReplyVoter {
     source: Option<(usize, bool)>,
     /// Why the last image has failed.
     no_image: Option<String>,
-    /// The calls before this one may be void or adopted. So a member that differs there has done no wrong.
+    /// The calls before this one may be void or adopted. So a member that differs there has done no
+    /// wrong.
     pardoned: Index,
     cloning_until: Option<Instant>,
     /// Lines for the administrator about replaced members.
@@ -113,10 +119,14 @@ pub(super) struct ReplyVoter {
 
 impl ReplyVoter {
     pub(super) fn new(log: Log, image: Option<Image>, replicas: usize) -> ReplyVoter {
-        let unlogged =
-            image.iter().flat_map(|image| (image.verified..).zip(&image.replies)).filter(|(index, _)| *index >= log.decided);
+        let unlogged = image
+            .iter()
+            .flat_map(|image| (image.verified..).zip(&image.replies))
+            .filter(|(index, _)| *index >= log.decided);
         ReplyVoter {
-            queued: unlogged.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))).collect(),
+            queued: unlogged
+                .map(|(_, reply)| Entry::Verdict(Ok(reply.clone())))
+                .collect(),
             wanted: log.version.clone(),
             pardoned: image.as_ref().map_or(0, Image::applied),
             log,
@@ -140,12 +150,28 @@ impl ReplyVoter {
     /// Notes the administrator's version. With `accepts_loss`, it needs no trial.
     pub(super) fn want(&mut self, edition: Edition, command: &[String], accepts_loss: bool) {
         if edition != self.wanted.edition {
-            (self.wanted, self.pioneer) = (Version { edition, command: command.into(), ..self.log.version.clone() }, None);
+            (self.wanted, self.pioneer) = (
+                Version {
+                    edition,
+                    command: command.into(),
+                    ..self.log.version.clone()
+                },
+                None,
+            );
         }
         let is_decided = self.source.is_none() && self.queued.is_empty();
-        if edition > self.log.version.edition && is_decided && (accepts_loss || self.log.version.command.is_empty()) {
-            self.queued.push(Entry::Version(Version { excused: self.log.decided, oldest_peer: edition, ..self.wanted.clone() }));
-            self.slots.iter_mut().for_each(|slot| (slot.strikes, slot.failure, slot.ended_after) = (0, None, None));
+        if edition > self.log.version.edition
+            && is_decided
+            && (accepts_loss || self.log.version.command.is_empty())
+        {
+            self.queued.push(Entry::Version(Version {
+                excused: self.log.decided,
+                oldest_peer: edition,
+                ..self.wanted.clone()
+            }));
+            self.slots
+                .iter_mut()
+                .for_each(|slot| (slot.strikes, slot.failure, slot.ended_after) = (0, None, None));
         }
     }
 
@@ -164,27 +190,49 @@ impl ReplyVoter {
     }
 
     pub(super) fn usable_image(&self) -> Option<&Image> {
-        self.image.as_ref().filter(|image| image.version == self.log.version.edition)
+        self.image
+            .as_ref()
+            .filter(|image| image.version == self.log.version.edition)
     }
 
     fn ballot<'a>(&self, slot: &'a MemberSlot) -> Option<Ballot<'a>> {
-        let state = slot.state.as_ref().filter(|state| slot.is_present && self.is_peer(state))?;
+        let state = slot
+            .state
+            .as_ref()
+            .filter(|state| slot.is_present && self.is_peer(state))?;
         let first = self.log.get(self.log.decided)?;
-        let known = self.log.decided.checked_sub(state.verified).filter(|known| *known <= state.replies.len() as Index)?;
+        let known = self
+            .log
+            .decided
+            .checked_sub(state.verified)
+            .filter(|known| *known <= state.replies.len() as Index)?;
         let agrees = |(index, reply): (Index, &Bytes)| {
-            self.log.get(index).is_some_and(|logged| matches!(&logged.verdict, Some(Ok(verdict)) if verdict == reply))
+            self.log.get(index).is_some_and(
+                |logged| matches!(&logged.verdict, Some(Ok(verdict)) if verdict == reply),
+            )
         };
-        if !(state.verified..self.log.decided).zip(&state.replies).all(agrees) {
+        if !(state.verified..self.log.decided)
+            .zip(&state.replies)
+            .all(agrees)
+        {
             return None;
         }
-        match (&state.health, state.replies.get(known as usize), &state.waits_for) {
+        match (
+            &state.health,
+            state.replies.get(known as usize),
+            &state.waits_for,
+        ) {
             (Health::Fine | Health::Died(_), Some(reply), _) => Some(Ballot::Reply(reply)),
             (Health::Died(_), None, _) => Some(Ballot::Death),
-            (Health::Fine, None, Some((count, call))) if *count == first.nested.len() => Some(Ballot::Call(call)),
-            // Its nested call differs from that of the majority.
-            (Health::Fine, None, Some((count, call))) => {
-                first.nested.get(*count).filter(|(digest, _)| *digest != call.digest()).map(|_| Ballot::Death)
+            (Health::Fine, None, Some((count, call))) if *count == first.nested.len() => {
+                Some(Ballot::Call(call))
             }
+            // Its nested call differs from that of the majority.
+            (Health::Fine, None, Some((count, call))) => first
+                .nested
+                .get(*count)
+                .filter(|(digest, _)| *digest != call.digest())
+                .map(|_| Ballot::Death),
             _ => None,
         }
     }
@@ -192,25 +240,42 @@ impl ReplyVoter {
     /// The ballots, and the one that has a majority.
     fn ballots(&self) -> (Vec<Option<Ballot<'_>>>, Option<Ballot<'_>>) {
         let mut ballots = Vec::from_iter(self.slots.iter().map(|slot| self.ballot(slot)));
-        let has_majority =
-            |own: &Ballot<'_>| ballots.iter().filter(|other| other.as_ref() == Some(own)).count() >= self.majority();
+        let has_majority = |own: &Ballot<'_>| {
+            ballots
+                .iter()
+                .filter(|other| other.as_ref() == Some(own))
+                .count()
+                >= self.majority()
+        };
         let winner = ballots.iter().flatten().copied().find(has_majority);
-        let has_new_vote = self.slots.iter().zip(&ballots).any(|(slot, ballot)| *ballot == winner && self.is_renewed(slot));
+        let has_new_vote = self
+            .slots
+            .iter()
+            .zip(&ballots)
+            .any(|(slot, ballot)| *ballot == winner && self.is_renewed(slot));
         if winner.is_none_or(|winner| winner == Ballot::Death) || has_new_vote {
             return (ballots, winner);
         }
         // No rebuild could reach this verdict. These members vote again on the new program.
-        ballots.iter_mut().for_each(|ballot| _ = ballot.take_if(|ballot| Some(*ballot) == winner));
+        ballots
+            .iter_mut()
+            .for_each(|ballot| _ = ballot.take_if(|ballot| Some(*ballot) == winner));
         (ballots, None)
     }
 
     fn is_renewed(&self, slot: &MemberSlot) -> bool {
-        slot.state.as_ref().is_some_and(|state| state.version == self.log.version.edition)
+        slot.state
+            .as_ref()
+            .is_some_and(|state| state.version == self.log.version.edition)
     }
 
     /// The nested call that the majority waits for.
     pub(super) fn nested_call(&self) -> Option<&Nested> {
-        if let (_, Some(Ballot::Call(call))) = self.ballots() { Some(call) } else { None }
+        if let (_, Some(Ballot::Call(call))) = self.ballots() {
+            Some(call)
+        } else {
+            None
+        }
     }
 
     /// The next entry for the log. The caller must apply it before the next call.
@@ -219,32 +284,58 @@ impl ReplyVoter {
             return Some(self.queued.remove(0));
         }
         // Without this pause, a pioneer might never reach the last verdict.
-        let is_close = |pioneer: usize| self.slots[pioneer].is_present && self.slots[pioneer].goal.is_none();
+        let is_close =
+            |pioneer: usize| self.slots[pioneer].is_present && self.slots[pioneer].goal.is_none();
         if self.source.is_some_and(|(_, wins)| wins) || self.pioneer.is_some_and(is_close) {
             return None;
         }
         let why = match self.ballots() {
             (_, Some(Ballot::Reply(reply))) => return Some(Entry::Verdict(Ok(reply.clone()))),
             (_, Some(Ballot::Death)) => {
-                let mut healths = self.slots.iter().filter_map(|slot| Some(&slot.state.as_ref()?.health));
-                let why = healths.find_map(|health| if let Health::Died(why) = health { Some(&**why) } else { None });
-                format!("the program {}", why.unwrap_or("has made other nested calls"))
+                let mut healths = self
+                    .slots
+                    .iter()
+                    .filter_map(|slot| Some(&slot.state.as_ref()?.health));
+                let why = healths.find_map(|health| {
+                    if let Health::Died(why) = health {
+                        Some(&**why)
+                    } else {
+                        None
+                    }
+                });
+                format!(
+                    "the program {}",
+                    why.unwrap_or("has made other nested calls")
+                )
             }
             (ballots, None) if ballots.iter().all(Option::is_some) => {
-                let can_copy = |slot: &MemberSlot| slot.state.as_ref().is_some_and(|state| state.can_copy);
+                let can_copy =
+                    |slot: &MemberSlot| slot.state.as_ref().is_some_and(|state| state.can_copy);
                 let can_win = |(slot, ballot): (&MemberSlot, &Option<Ballot<'_>>)| {
-                    let is_idle = |state: &State| state.waits_for.is_none() && state.version == self.log.version.edition;
+                    let is_idle = |state: &State| {
+                        state.waits_for.is_none() && state.version == self.log.version.edition
+                    };
                     can_copy(slot)
                         && self.is_current(slot)
                         && matches!(ballot, Some(Ballot::Reply(_)))
                         && slot.state.as_ref().is_some_and(is_idle)
                 };
-                let can_adopt = self.slots.iter().filter(|slot| can_copy(slot)).count() >= self.majority();
-                match self.slots.iter().zip(&ballots).position(can_win).filter(|_| can_adopt) {
+                let can_adopt =
+                    self.slots.iter().filter(|slot| can_copy(slot)).count() >= self.majority();
+                match self
+                    .slots
+                    .iter()
+                    .zip(&ballots)
+                    .position(can_win)
+                    .filter(|_| can_adopt)
+                {
                     // An image that is under way comes first.
                     Some(_)
                         if self.source.is_some_and(|(source, _)| {
-                            self.slots[source].state.as_ref().is_some_and(|state| state.replies.is_empty())
+                            self.slots[source]
+                                .state
+                                .as_ref()
+                                .is_some_and(|state| state.replies.is_empty())
                         }) =>
                     {
                         return None;
@@ -255,8 +346,15 @@ impl ReplyVoter {
                     }
                     None => {
                         self.queued.push(Entry::Disagreement);
-                        let cause = if can_adopt { "amid a nested call" } else { "without CRIU" };
-                        format!("the replies of the members differ, and {cause} none can adopt another's state")
+                        let cause = if can_adopt {
+                            "amid a nested call"
+                        } else {
+                            "without CRIU"
+                        };
+                        format!(
+                            "the replies of the members differ, and {cause} none can adopt \
+                             another's state"
+                        )
                     }
                 }
             }
@@ -284,7 +382,11 @@ impl ReplyVoter {
         }
         let fault = match &state.health {
             Health::Fine => {
-                if slot.goal.take_if(|goal| state.verified >= *goal && state.verified + LAG_MAX >= decided).is_some() {
+                if slot
+                    .goal
+                    .take_if(|goal| state.verified >= *goal && state.verified + LAG_MAX >= decided)
+                    .is_some()
+                {
                     slot.shuns_image = false;
                 }
                 // A program that ends after its last reply seems fine for a moment.
@@ -305,7 +407,9 @@ impl ReplyVoter {
                 return;
             }
             _ if before.is_none_or(|before| before.health != Health::Fine) => return,
-            Health::Empty if state.applied() > 0 => format!("has ended after call {}", state.applied()),
+            Health::Empty if state.applied() > 0 => {
+                format!("has ended after call {}", state.applied())
+            }
             Health::Empty => "has ended".into(),
             Health::Died(why) => format!("{why} at call {}", state.applied() + 1),
             Health::Differs => format!("gives another reply to call {}", state.verified + 1),
@@ -315,40 +419,52 @@ impl ReplyVoter {
     }
 
     fn is_first_to_copy(&self, member: usize) -> bool {
-        self.slots.iter().position(|slot| self.is_current(slot) && slot.state.as_ref().is_some_and(|state| state.can_copy))
-            == Some(member)
+        self.slots.iter().position(|slot| {
+            self.is_current(slot) && slot.state.as_ref().is_some_and(|state| state.can_copy)
+        }) == Some(member)
     }
 
     /// Notes that a member has lost its program, or its place.
     fn blame(&mut self, member: usize, state: &State, fault: String, now: Instant) {
-        self.source.take_if(|(source, wins)| *source == member && !*wins);
+        self.source
+            .take_if(|(source, wins)| *source == member && !*wins);
         if self.pioneer.take_if(|pioneer| *pioneer == member).is_some() {
             // A member whose shim has ended says nothing about the new version.
             if state.version == self.wanted.edition {
-                (self.refused, self.refused_differs) = (Some((self.wanted.edition, fault)), state.health == Health::Differs);
+                (self.refused, self.refused_differs) = (
+                    Some((self.wanted.edition, fault)),
+                    state.health == Health::Differs,
+                );
             }
             return;
         }
         let (slot, is_undecided) = (&mut self.slots[member], state.applied() >= self.log.decided);
         match (&state.health, slot.goal) {
             // The call may become void.
-            (Health::Died(_), _) if is_undecided || slot.goal.is_none() && state.applied() < self.pardoned => {
+            (Health::Died(_), _)
+                if is_undecided || slot.goal.is_none() && state.applied() < self.pardoned =>
+            {
                 self.news.push((member, fault));
                 return;
             }
             (Health::Differs, None) if state.verified < self.pardoned => return,
-            (Health::Empty, None) if state.applied() > 0 && slot.ended_after == Some(state.applied()) => {
+            (Health::Empty, None)
+                if state.applied() > 0 && slot.ended_after == Some(state.applied()) =>
+            {
                 slot.failure = Some(fault)
             }
             (_, None) => {
                 slot.ended_after = (state.health == Health::Empty).then(|| state.applied());
-                self.queued.extend((state.health == Health::Differs).then_some(Entry::Disagreement));
+                self.queued
+                    .extend((state.health == Health::Differs).then_some(Entry::Disagreement));
                 self.news.push((member, fault));
             }
             (health, Some(_)) => {
-                // Only the failure of a program that ends by itself may outlast a rebuild that works.
+                // Only the failure of a program that ends by itself may outlast a rebuild that
+                // works.
                 slot.ended_after.take_if(|_| *health != Health::Empty);
-                (slot.failure, slot.shuns_image, self.wants_image) = (Some(fault), slot.is_restored, true);
+                (slot.failure, slot.shuns_image, self.wants_image) =
+                    (Some(fault), slot.is_restored, true);
             }
         }
         (slot.strikes, slot.struck_at) = (slot.strikes + 1, Some(now));
@@ -356,18 +472,28 @@ impl ReplyVoter {
 
     /// Ends [`Plan::Save`].
     pub(super) fn saved(&mut self, member: usize, image: Result<Image, String>) {
-        let wins = self.source.take_if(|(source, _)| *source == member).is_some_and(|(_, wins)| wins);
+        let wins = self
+            .source
+            .take_if(|(source, _)| *source == member)
+            .is_some_and(|(_, wins)| wins);
         (self.wants_image, self.no_image) = (false, image.as_ref().err().cloned());
         match image {
             Ok(image) => {
-                let adopted = (image.verified..).zip(&image.replies).filter(|(index, _)| *index >= self.log.decided);
-                self.queued.extend(adopted.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))));
+                let adopted = (image.verified..)
+                    .zip(&image.replies)
+                    .filter(|(index, _)| *index >= self.log.decided);
+                self.queued
+                    .extend(adopted.map(|(_, reply)| Entry::Verdict(Ok(reply.clone()))));
                 self.pardoned = if wins { image.applied() } else { self.pardoned };
-                self.slots.iter_mut().for_each(|slot| slot.shuns_image = false);
+                self.slots
+                    .iter_mut()
+                    .for_each(|slot| slot.shuns_image = false);
                 self.image = Some(image);
             }
             Err(why) if wins => {
-                self.queued.push(Entry::Verdict(Err(format!("the replies of the members differ, and the program {why}"))));
+                self.queued.push(Entry::Verdict(Err(format!(
+                    "the replies of the members differ, and the program {why}"
+                ))));
                 self.pardoned = self.log.decided + 1;
             }
             Err(_) => {}
@@ -377,8 +503,11 @@ impl ReplyVoter {
 
     /// Whether an image of this state may become the newest one.
     pub(super) fn accepts_image(&self, member: usize, state: &State) -> bool {
-        let wins = self.source == Some((member, true)) && matches!(self.ballot(&self.slots[member]), Some(Ballot::Reply(_)));
-        let is_newer = self.usable_image().is_none_or(|image| image.applied() <= state.applied());
+        let wins = self.source == Some((member, true))
+            && matches!(self.ballot(&self.slots[member]), Some(Ballot::Reply(_)));
+        let is_newer = self
+            .usable_image()
+            .is_none_or(|image| image.applied() <= state.applied());
         state.health == Health::Fine
             && state.version == self.log.version.edition
             && is_newer
@@ -387,19 +516,35 @@ impl ReplyVoter {
 
     /// Chooses a member's next step.
     pub(super) fn plan(&mut self, member: usize, now: Instant) -> Plan {
-        let Some(state) = self.slots[member].state.clone() else { return Plan::Rest };
+        let Some(state) = self.slots[member].state.clone() else {
+            return Plan::Rest;
+        };
         let (is_pioneer, slot) = (self.pioneer == Some(member), &self.slots[member]);
         let is_usable = state.health == Health::Fine && (self.is_peer(&state) || is_pioneer);
-        let others = || self.slots.iter().enumerate().filter(|(other, _)| *other != member).map(|(_, slot)| slot);
+        let others = || {
+            self.slots
+                .iter()
+                .enumerate()
+                .filter(|(other, _)| *other != member)
+                .map(|(_, slot)| slot)
+        };
         let is_spare = others().all(|other| !other.is_present || self.is_current(other))
-            && others().filter(|other| self.is_current(other)).count() >= self.majority().min(self.slots.len() - 1);
+            && others().filter(|other| self.is_current(other)).count()
+                >= self.majority().min(self.slots.len() - 1);
         let is_due = self.wanted.edition > self.log.version.edition
-            && self.refused.as_ref().is_none_or(|(edition, _)| *edition != self.wanted.edition);
+            && self
+                .refused
+                .as_ref()
+                .is_none_or(|(edition, _)| *edition != self.wanted.edition);
         if self.source == Some((member, true)) {
             Plan::Save
         } else if matches!(state.health, Health::Died(_)) && self.ballot(slot).is_some() {
             Plan::Rest
-        } else if is_due && self.pioneer.is_none() && self.queued.is_empty() && (is_spare || slot.failure.is_some()) {
+        } else if is_due
+            && self.pioneer.is_none()
+            && self.queued.is_empty()
+            && (is_spare || slot.failure.is_some())
+        {
             self.pioneer = Some(member);
             self.begin(member, Plan::Start(self.wanted.clone()))
         } else if !is_usable || is_spare && state.version < self.log.version.edition {
@@ -415,22 +560,45 @@ impl ReplyVoter {
         let slot = &mut self.slots[member];
         (slot.goal, slot.is_restored) = (Some(self.log.decided), matches!(plan, Plan::Restore));
         // A failure of this attempt is news.
-        slot.state = Some(State { health: Health::Fine, version: Edition::default(), ..State::default() });
+        slot.state = Some(State {
+            health: Health::Fine,
+            version: Edition::default(),
+            ..State::default()
+        });
         plan
     }
 
     fn rebuild(&mut self, member: usize, state: &State, now: Instant) -> Plan {
-        let current = self.slots.iter().filter(|slot| self.is_current(slot)).count();
-        let has_begun =
-            |slot: &MemberSlot| slot.is_present && slot.state.as_ref().is_some_and(|state| state.health == Health::Fine);
-        let (is_second, has_image) = (self.slots.iter().any(has_begun), self.usable_image().is_some());
+        let current = self
+            .slots
+            .iter()
+            .filter(|slot| self.is_current(slot))
+            .count();
+        let has_begun = |slot: &MemberSlot| {
+            slot.is_present
+                && slot
+                    .state
+                    .as_ref()
+                    .is_some_and(|state| state.health == Health::Fine)
+        };
+        let (is_second, has_image) = (
+            self.slots.iter().any(has_begun),
+            self.usable_image().is_some(),
+        );
         let slot = &mut self.slots[member];
-        let pause = PAUSE.0.saturating_mul(2u32.saturating_pow(slot.strikes.saturating_sub(1))).min(PAUSE.1);
-        if slot.struck_at.is_some_and(|at| now < at + pause) || self.log.version.command.is_empty() {
+        let pause = PAUSE
+            .0
+            .saturating_mul(2u32.saturating_pow(slot.strikes.saturating_sub(1)))
+            .min(PAUSE.1);
+        if slot.struck_at.is_some_and(|at| now < at + pause) || self.log.version.command.is_empty()
+        {
             return Plan::Rest;
         }
         if slot.strikes >= STRIKES_MAX && current > self.slots.len() / 2 {
-            self.slots[member] = MemberSlot { failure: self.slots[member].failure.take(), ..MemberSlot::default() };
+            self.slots[member] = MemberSlot {
+                failure: self.slots[member].failure.take(),
+                ..MemberSlot::default()
+            };
             return Plan::Quit;
         }
         if state.can_copy && has_image && !self.slots[member].shuns_image {
@@ -447,9 +615,13 @@ impl ReplyVoter {
     }
 
     fn advance(&mut self, member: usize, state: &State) -> Plan {
-        let can_save = state.can_copy && state.version == self.log.version.edition && self.is_current(&self.slots[member]);
-        let has_source =
-            self.source.is_some_and(|(source, _)| self.slots[source].is_present) || self.source.is_some_and(|(_, wins)| wins);
+        let can_save = state.can_copy
+            && state.version == self.log.version.edition
+            && self.is_current(&self.slots[member]);
+        let has_source = self
+            .source
+            .is_some_and(|(source, _)| self.slots[source].is_present)
+            || self.source.is_some_and(|(_, wins)| wins);
         if self.wants_image && can_save && !has_source {
             self.source = Some((member, false));
         }
@@ -461,7 +633,10 @@ impl ReplyVoter {
             return Plan::Replay(state.verified, log.version.excused);
         }
         let can_continue = match (&state.waits_for, log.get(state.applied())) {
-            (Some((count, call)), Some(logged)) => logged.nested.get(*count).is_some_and(|(digest, _)| *digest == call.digest()),
+            (Some((count, call)), Some(logged)) => logged
+                .nested
+                .get(*count)
+                .is_some_and(|(digest, _)| *digest == call.digest()),
             (_, next) => next.is_some() && !is_source && !state.is_weary(),
         };
         if state.verified >= log.decided && !can_continue {
@@ -469,7 +644,10 @@ impl ReplyVoter {
         }
         // The source must come to rest, so it begins only calls that have their verdicts.
         let may_begin = |index| index >= state.applied() && (!is_source || index < log.decided);
-        Plan::Run(state.verified, log.steps(state.verified, log.end(), log.version.excused, may_begin))
+        Plan::Run(
+            state.verified,
+            log.steps(state.verified, log.end(), log.version.excused, may_begin),
+        )
     }
 
     pub(super) fn roster(&self) -> Roster {
@@ -479,16 +657,30 @@ impl ReplyVoter {
             _ => (Standing::Absent, 0),
         };
         let members = Vec::from_iter(self.slots.iter().map(standing));
-        let current = members.iter().filter(|(standing, _)| *standing == Standing::Current).count();
-        let mut failures = self.slots.iter().filter(|slot| slot.is_present).filter_map(|slot| slot.failure.clone());
+        let current = members
+            .iter()
+            .filter(|(standing, _)| *standing == Standing::Current)
+            .count();
+        let mut failures = self
+            .slots
+            .iter()
+            .filter(|slot| slot.is_present)
+            .filter_map(|slot| slot.failure.clone());
         let is_stuck = failures.clone().count() > self.slots.len() - self.majority()
-            && self.slots.iter().all(|slot| slot.failure.is_none() || slot.strikes > 1);
-        let is_renewed = |slot: &MemberSlot| !slot.is_present || self.is_current(slot) && self.is_renewed(slot);
+            && self
+                .slots
+                .iter()
+                .all(|slot| slot.failure.is_none() || slot.strikes > 1);
+        let is_renewed =
+            |slot: &MemberSlot| !slot.is_present || self.is_current(slot) && self.is_renewed(slot);
         // The missing member decides, because a single faulty one must never win.
         let is_missing = |slot: &MemberSlot| !slot.is_present || slot.failure.is_some();
         let is_tied = self.ballots().1.is_none()
             && self.slots.iter().any(|slot| self.ballot(slot).is_some())
-            && self.slots.iter().all(|slot| self.ballot(slot).is_some() || is_missing(slot))
+            && self
+                .slots
+                .iter()
+                .all(|slot| self.ballot(slot).is_some() || is_missing(slot))
             && self.slots.iter().any(|slot| self.ballot(slot).is_none());
         Roster {
             calls: self.log.decided,
@@ -496,7 +688,10 @@ impl ReplyVoter {
             members,
             has_majority: current >= self.majority() && !is_tied,
             version: Some(self.log.version.edition).filter(|_| self.slots.iter().all(is_renewed)),
-            refused: self.refused.clone().filter(|(edition, _)| *edition == self.wanted.edition),
+            refused: self
+                .refused
+                .clone()
+                .filter(|(edition, _)| *edition == self.wanted.edition),
             refused_differs: self.refused_differs,
             failure: failures.next(),
             is_stuck,
@@ -514,8 +709,14 @@ mod tests {
         let (mut log, now) = (Log::default(), Instant::now());
         (log.base, log.decided) = (1, 1);
         let mut voter = ReplyVoter::new(log, None, 3);
-        let state = |health, verified| State { health, verified, ..State::default() };
-        [Health::Fine, Health::Empty].into_iter().for_each(|health| voter.hear(0, state(health, 1), now));
+        let state = |health, verified| State {
+            health,
+            verified,
+            ..State::default()
+        };
+        [Health::Fine, Health::Empty]
+            .into_iter()
+            .for_each(|health| voter.hear(0, state(health, 1), now));
         voter.begin(0, Plan::Start(Version::default()));
         voter.hear(0, state(Health::Differs, 0), now);
         assert!(voter.roster().failure.is_some());
@@ -527,9 +728,15 @@ mod tests {
     #[test]
     fn an_absent_member_has_no_vote() {
         let (mut log, now) = (Log::default(), Instant::now());
-        log.apply(Entry::Call(crate::troupes::Call::new(None, b"add").unwrap()));
+        log.apply(Entry::Call(
+            crate::troupes::Call::new(None, b"add").unwrap(),
+        ));
         let mut voter = ReplyVoter::new(log, None, 3);
-        let state = |reply: &'static str| State { health: Health::Fine, replies: [reply.into()].into(), ..State::default() };
+        let state = |reply: &'static str| State {
+            health: Health::Fine,
+            replies: [reply.into()].into(),
+            ..State::default()
+        };
         voter.hear(0, state("lie"), now);
         voter.set_present(0, false);
         voter.hear(1, state("lie"), now);

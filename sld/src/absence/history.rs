@@ -1,7 +1,7 @@
 //! Remembers in which epoch this node last used each object, or got each lock. Pure.
 //!
-//! A node that was declared dead may keep a change or a lock only if no other node has had it meanwhile. The masters do not
-//! remember that, so each node does.
+//! A node that was declared dead may keep a change or a lock only if no other node has had it
+//! meanwhile. The masters do not remember that, so each node does.
 //!
 //! Invariant: the table has every key that this node has noted in an epoch after `known_after`.
 
@@ -21,13 +21,20 @@ pub struct History<K> {
 impl<K: Copy + Ord> History<K> {
     /// Creates a history of at most `max` keys.
     pub fn new(max: usize) -> Self {
-        History { epoch: Epoch(0), known_after: None, last: BTreeMap::new(), max }
+        History {
+            epoch: Epoch(0),
+            known_after: None,
+            last: BTreeMap::new(),
+            max,
+        }
     }
 
-    /// Begins an epoch in which the node is a member. An earlier daemon of this node may have run before the first one.
+    /// Begins an epoch in which the node is a member. An earlier daemon of this node may have run
+    /// before the first one.
     pub fn begin_epoch(&mut self, epoch: Epoch) {
         self.epoch = self.epoch.max(epoch);
-        self.known_after.get_or_insert(Epoch(epoch.0.saturating_sub(1)));
+        self.known_after
+            .get_or_insert(Epoch(epoch.0.saturating_sub(1)));
     }
 
     /// Notes a key in the current epoch.
@@ -47,7 +54,9 @@ impl<K: Copy + Ord> History<K> {
 
     /// Like `after`, but only among some keys.
     pub fn among<'a>(&'a self, keys: impl Iterator<Item = &'a K>, epoch: Epoch) -> Option<Vec<K>> {
-        let later = keys.copied().filter(|key| self.last.get(key).is_some_and(|noted| *noted > epoch));
+        let later = keys
+            .copied()
+            .filter(|key| self.last.get(key).is_some_and(|noted| *noted > epoch));
         (self.known_after? <= epoch).then(|| later.collect())
     }
 }
@@ -62,7 +71,11 @@ mod tests {
         assert_eq!(history.after(Epoch(9)), None);
         history.begin_epoch(Epoch(5));
         history.note(0);
-        assert_eq!(history.after(Epoch(3)), None, "an earlier daemon ran in epoch 4");
+        assert_eq!(
+            history.after(Epoch(3)),
+            None,
+            "an earlier daemon ran in epoch 4"
+        );
         assert_eq!(history.after(Epoch(4)), Some(vec![0]));
         assert_eq!(history.after(Epoch(5)), Some(vec![]));
         history.begin_epoch(Epoch(6));

@@ -1,28 +1,38 @@
-//! Free blocks in the regions that this node leases, and blocks that it has allocated and that are not durable yet.
+//! Free blocks in the regions that this node leases, and blocks that it has allocated and that are
+//! not durable yet.
 //!
-//! A block goes through these states: free, *unwritten* (allocated), *written* (an operation wrote to it), durable. From
-//! each state it may go back. A block that this node has freed is *leaving* until it has come back.
+//! A block goes through these states: free, *unwritten* (allocated), *written* (an operation wrote
+//! to it), durable. From each state it may go back. A block that this node has freed is *leaving*
+//! until it has come back.
 //!
-//! Inodes and other structures use other regions than data, so that neither fragments the other's space. If this node can
-//! get no region for one of them, both share the regions that it has (`share`).
+//! Inodes and other structures use other regions than data, so that neither fragments the other's
+//! space. If this node can get no region for one of them, both share the regions that it has
+//! (`share`).
 //!
-//! Small files have their data in the mirror of their inode, so that one group of writes contains both, and their inode in the
-//! mirror of their directory. Directories and large files go to the *home* mirrors in turn, which have a copy on this node. So
-//! the disks share the work, and this node can read the files without the network.
+//! Small files have their data in the mirror of their inode, so that one group of writes contains
+//! both, and their inode in the mirror of their directory. Directories and large files go to the
+//! *home* mirrors in turn, which have a copy on this node. So the disks share the work, and this
+//! node can read the files without the network.
 //!
-//! One block keeps a whole mirror from going back to the pool. So a pooled file system is *compact*: its directories stay in a few
-//! mirrors, and its large files leave the regions of small ones alone. Otherwise small files would follow large ones everywhere.
+//! One block keeps a whole mirror from going back to the pool. So a pooled file system is
+//! *compact*: its directories stay in a few mirrors, and its large files leave the regions of small
+//! ones alone. Otherwise small files would follow large ones everywhere.
 //!
 //! Invariants:
-//! - A block is allocated only if it is free on the disks, its region is leased here, and it is not `busy`.
-//! - A block is `busy` if a node had a token on it as an inode, or had it reserved, when the region was leased.
-//! - A leaving block is not allocated before it has come back, even if it has long been free on the disks. Otherwise
-//!   its late return would take it from its new owner.
-//! - When a region is handed over, the list of its blocks that are not durable yet goes with it (`reserved`).
-//! - No block of a `withheld` mirror is allocated before the allocator has entered a later revision.
+//! - A block is allocated only if it is free on the disks, its region is leased here, and it is not
+//!   `busy`.
+//! - A block is `busy` if a node had a token on it as an inode, or had it reserved, when the region
+//!   was leased.
+//! - A leaving block is not allocated before it has come back, even if it has long been free on the
+//!   disks. Otherwise its late return would take it from its new owner.
+//! - When a region is handed over, the list of its blocks that are not durable yet goes with it
+//!   (`reserved`).
+//! - No block of a `withheld` mirror is allocated before the allocator has entered a later
+//!   revision.
 //!
-//! Excludes: special places (`wishes`), the turns of a large file between mirrors (`streams`), the blocks for removals (`floor`),
-//! requests for leases (the shell), the freeing of blocks (`writeback`).
+//! Excludes: special places (`wishes`), the turns of a large file between mirrors (`streams`), the
+//! blocks for removals (`floor`), requests for leases (the shell), the freeing of blocks
+//! (`writeback`).
 
 mod floor;
 mod pending;
@@ -41,20 +51,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use streams::Streams;
 
-/// Maximum number of regions to keep for each use. Beyond that, the regions with the fewest free blocks are released.
+/// Maximum number of regions to keep for each use. Beyond that, the regions with the fewest free
+/// blocks are released.
 pub const REGIONS_MAX: usize = 8;
-/// Maximum number of mirrors that directories and large files rotate between. The node keeps a region for data in each,
-/// and one for structures once it has created a directory there.
+/// Maximum number of mirrors that directories and large files rotate between. The node keeps a
+/// region for data in each, and one for structures once it has created a directory there.
 const HOMES_MAX: usize = REGIONS_MAX / 2;
 /// A use with fewer free blocks than this gets another region.
 const LOW: u32 = 512;
-/// If a run of data must be shorter than requested, it has at least this many blocks, while any region has such runs.
+/// If a run of data must be shorter than requested, it has at least this many blocks, while any
+/// region has such runs.
 const RUN_MIN: u32 = 64;
 /// In a compact file system, a file counts as large from this many blocks on: 1 MiB.
 const LARGE: u32 = 256;
-/// The allocator keeps the next blocks for a growing file: as many as the file got recently, within these limits.
+/// The allocator keeps the next blocks for a growing file: as many as the file got recently, within
+/// these limits.
 const AHEAD: (u32, u32) = (16, 1024);
-/// Maximum number of growing files for which blocks are kept. The most recently extended files take priority.
+/// Maximum number of growing files for which blocks are kept. The most recently extended files take
+/// priority.
 const GROWING_MAX: usize = 32;
 const WORDS: usize = (REGION_BLOCKS / 64) as usize;
 
@@ -78,8 +92,8 @@ struct Region {
     cursor: u32,
     busy: BTreeSet<u32>,
     use_: Use,
-    /// Set while the region's free blocks are being read. It has the number of the load, and the blocks that have changed
-    /// since (true: came back).
+    /// Set while the region's free blocks are being read. It has the number of the load, and the
+    /// blocks that have changed since (true: came back).
     loading: Option<(u64, BTreeMap<u32, bool>)>,
     /// The region will be given up, so the allocator skips it.
     closed: bool,
@@ -103,7 +117,9 @@ impl Region {
     }
 
     fn get(&self, i: u32) -> bool {
-        self.words.get((i / 64) as usize).is_some_and(|w| w & (1 << (i % 64)) != 0)
+        self.words
+            .get((i / 64) as usize)
+            .is_some_and(|w| w & (1 << (i % 64)) != 0)
     }
 
     /// Number of consecutive free blocks from `i` on, up to `max`.
@@ -122,8 +138,8 @@ impl Region {
         Some(w as u32 * 64 + word.trailing_zeros())
     }
 
-    /// Finds the first run of `count` blocks from `from` on, or else from the start. If there is none, returns the
-    /// longest run. Blocks in `kept` are not used.
+    /// Finds the first run of `count` blocks from `from` on, or else from the start. If there is
+    /// none, returns the longest run. Blocks in `kept` are not used.
     fn find(&self, from: u32, count: u32, kept: &[Range<u32>]) -> Option<(u32, u32)> {
         let mut best: Option<(u32, u32)> = None;
         for start in [from, 0] {
@@ -149,11 +165,14 @@ impl Region {
 
 /// Number of blocks from `i` on before the next kept range, up to `count`.
 fn free_space(i: u32, count: u32, kept: &[Range<u32>]) -> u32 {
-    kept.iter().filter(|k| k.end > i).map(|k| k.start.saturating_sub(i)).fold(count, u32::min)
+    kept.iter()
+        .filter(|k| k.end > i)
+        .map(|k| k.start.saturating_sub(i))
+        .fold(count, u32::min)
 }
 
-/// A growing file. The allocator keeps the blocks after its end for it while other blocks are free. So files that grow at the
-/// same time do not fragment each other.
+/// A growing file. The allocator keeps the blocks after its end for it while other blocks are free.
+/// So files that grow at the same time do not fragment each other.
 #[derive(Clone, Debug)]
 struct Growing {
     region: RegionId,
@@ -180,7 +199,8 @@ pub enum Question {
 /// Effects of a change to allocated blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Blocks that were handed over as reserved with their regions, and no longer are. The master must learn this.
+    /// Blocks that were handed over as reserved with their regions, and no longer are. The master
+    /// must learn this.
     pub unreserve: Vec<BlockNo>,
     /// Questions that can be answered now.
     pub answers: Vec<(BlockNo, Question)>,
@@ -191,8 +211,9 @@ pub struct Outcome {
 pub struct Allocator {
     regions: BTreeMap<RegionId, Region>,
     pending: PendingBlocks,
-    /// Blocks that an operation of this node has freed, and that have not come back yet. True if the region has been leased here
-    /// ever since. Otherwise another node may have allocated the block in the meantime.
+    /// Blocks that an operation of this node has freed, and that have not come back yet. True if
+    /// the region has been leased here ever since. Otherwise another node may have allocated the
+    /// block in the meantime.
     leaving: BTreeMap<BlockNo, bool>,
     /// Pending blocks that the master records as reserved, because their region was handed over.
     reserved: BTreeSet<BlockNo>,
@@ -208,14 +229,16 @@ pub struct Allocator {
     away: VecSet<MirrorId>,
     /// The newest revision that the allocator has entered.
     revision: Revision,
-    /// Mirrors that may go back to the pool at the end of this revision. The allocator skips their blocks.
+    /// Mirrors that may go back to the pool at the end of this revision. The allocator skips their
+    /// blocks.
     withheld: VecSet<MirrorId>,
-    /// Mirrors with a copy on this node, or all if there is none. New directories and large files rotate between the first
-    /// ones (`HOMES_MAX`).
+    /// Mirrors with a copy on this node, or all if there is none. New directories and large files
+    /// rotate between the first ones (`HOMES_MAX`).
     homes: Vec<MirrorId>,
     /// Counts the turns of each use.
     rotations: [u32; 2],
-    /// The home that was next in line for a directory, but where this node has no region for structures.
+    /// The home that was next in line for a directory, but where this node has no region for
+    /// structures.
     unready: Option<MirrorId>,
     /// How often the mirror of an inode has had no space beside it.
     misses: u32,
@@ -223,7 +246,10 @@ pub struct Allocator {
 }
 
 fn split(block: BlockNo) -> (RegionId, u32) {
-    ((block.mirror, block.index / REGION_BLOCKS), block.index % REGION_BLOCKS)
+    (
+        (block.mirror, block.index / REGION_BLOCKS),
+        block.index % REGION_BLOCKS,
+    )
 }
 
 fn join(region: RegionId, i: u32) -> BlockNo {
@@ -235,13 +261,21 @@ impl Allocator {
     fn alloc_near(&mut self, use_: Use, mut near: Option<BlockNo>, count: u32) -> Option<Extent> {
         let count = count.clamp(1, REGION_BLOCKS);
         // If data is allocated after other data, a file grows.
-        let end = near.map(split).filter(|(id, _)| use_ == Use::Data && self.use_of(*id) == Some(Use::Data));
+        let end = near
+            .map(split)
+            .filter(|(id, _)| use_ == Use::Data && self.use_of(*id) == Some(Use::Data));
         let before = self.stop_growing(end);
-        let size = self.size_of(use_, near, count.saturating_add(before.as_ref().map_or(0, |g| g.len)));
+        let size = self.size_of(
+            use_,
+            near,
+            count.saturating_add(before.as_ref().map_or(0, |g| g.len)),
+        );
         let begins_somewhere = match (use_, size) {
             // A large file begins, or has reached the end of its region.
             (Use::Data, None) => end.is_none() && count >= RUN_MIN,
-            (Use::Data, Some(size)) => size == Size::Large && end.is_none_or(|(id, _)| self.has_small(id)),
+            (Use::Data, Some(size)) => {
+                size == Size::Large && end.is_none_or(|(id, _)| self.has_small(id))
+            }
             // The caller is creating a directory.
             (Use::Meta, _) => near.is_none(),
             (Use::Scattered, _) => false,
@@ -260,7 +294,9 @@ impl Allocator {
         let (id, at, n) = found?;
         let n = n.min(self.free_in(id));
         if size == Some(Size::Small) {
-            self.regions.entry(id).and_modify(|r| r.has_small = r.use_ == Use::Data);
+            self.regions
+                .entry(id)
+                .and_modify(|r| r.has_small = r.use_ == Use::Data);
         }
         if end.is_some() {
             self.keep_after(id, at + n, before.map_or(n, |g| g.len.saturating_add(n)));
@@ -270,21 +306,36 @@ impl Allocator {
 
     /// Takes out the entry of the file that ends here.
     fn stop_growing(&mut self, end: Option<(RegionId, u32)>) -> Option<Growing> {
-        self.growing.remove(self.growing.iter().position(|g| end == Some((g.region, g.kept.start)))?)
+        self.growing.remove(
+            self.growing
+                .iter()
+                .position(|g| end == Some((g.region, g.kept.start)))?,
+        )
     }
 
-    /// Keeps blocks for a file that has recently got `len` blocks, up to the next one that is in use or kept for another file.
+    /// Keeps blocks for a file that has recently got `len` blocks, up to the next one that is in
+    /// use or kept for another file.
     fn keep_after(&mut self, id: RegionId, first: u32, len: u32) {
         let ahead = free_space(first, len.clamp(AHEAD.0, AHEAD.1), &self.kept(id));
         let kept = first..first + self.regions.get(&id).map_or(0, |r| r.run(first, ahead));
-        self.growing.push_back(Growing { region: id, kept, len });
+        self.growing.push_back(Growing {
+            region: id,
+            kept,
+            len,
+        });
         if self.growing.len() > GROWING_MAX {
             self.growing.pop_front();
         }
     }
 
-    /// Like `alloc`, but may use any leased region of these mirrors, although `set_mirrors` has excluded them.
-    pub fn alloc_despite(&mut self, mirrors: &VecSet<MirrorId>, use_: Use, count: u32) -> Option<Extent> {
+    /// Like `alloc`, but may use any leased region of these mirrors, although `set_mirrors` has
+    /// excluded them.
+    pub fn alloc_despite(
+        &mut self,
+        mirrors: &VecSet<MirrorId>,
+        use_: Use,
+        count: u32,
+    ) -> Option<Extent> {
         let before = (self.away.clone(), self.shared);
         (self.away, self.shared) = (&self.away - mirrors, true);
         let extent = self.alloc(use_, None, count);
@@ -292,7 +343,8 @@ impl Allocator {
         extent
     }
 
-    /// Guesses the size of a file from the place where it continues, and the number of blocks that it has recently asked for.
+    /// Guesses the size of a file from the place where it continues, and the number of blocks that
+    /// it has recently asked for.
     fn size_of(&self, use_: Use, near: Option<BlockNo>, blocks: u32) -> Option<Size> {
         let follows_large = |(id, i): (RegionId, u32)| match self.regions.get(&id) {
             Some(r) => r.use_ == Use::Data && !r.has_small,
@@ -300,7 +352,11 @@ impl Allocator {
             None => i == 0 && blocks > 1,
         };
         let is_large = blocks >= LARGE || near.map(split).is_some_and(follows_large);
-        (self.is_compact && use_ == Use::Data).then_some(if is_large { Size::Large } else { Size::Small })
+        (self.is_compact && use_ == Use::Data).then_some(if is_large {
+            Size::Large
+        } else {
+            Size::Small
+        })
     }
 
     fn has_small(&self, id: RegionId) -> bool {
@@ -312,10 +368,14 @@ impl Allocator {
         self.is_compact = is_compact;
     }
 
-    /// The mirrors that new directories or large files rotate between, followed by their successors.
+    /// The mirrors that new directories or large files rotate between, followed by their
+    /// successors.
     fn homes_for(&self, use_: Use) -> Vec<MirrorId> {
         if self.is_compact && use_ == Use::Meta {
-            let usable = self.regions.iter().filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r));
+            let usable = self
+                .regions
+                .iter()
+                .filter(|(id, r)| r.use_ == use_ && self.is_usable(**id, r));
             let mut used: Vec<MirrorId> = usable.map(|(id, _)| id.0).collect();
             used.dedup();
             if used.len() >= HOMES_MAX {
@@ -325,22 +385,29 @@ impl Allocator {
         self.homes.clone()
     }
 
-    /// Chooses homes evenly, but not strictly round-robin. Programs that create directories in groups would otherwise
-    /// put the same one of each group into the same mirror.
+    /// Chooses homes evenly, but not strictly round-robin. Programs that create directories in
+    /// groups would otherwise put the same one of each group into the same mirror.
     fn next_home(&mut self, use_: Use) -> Option<MirrorId> {
         let rotation = &mut self.rotations[use_ as usize];
         *rotation = rotation.wrapping_add(1);
         // Multiples of the golden ratio, modulo 1, are spread evenly.
         let place = rotation.wrapping_mul(0x9e37_79b9);
         let homes = self.homes_for(use_);
-        homes.get(((u64::from(place) * homes.len().min(HOMES_MAX) as u64) >> 32) as usize).copied()
+        homes
+            .get(((u64::from(place) * homes.len().min(HOMES_MAX) as u64) >> 32) as usize)
+            .copied()
     }
 
     fn kept(&self, id: RegionId) -> Vec<Range<u32>> {
-        self.growing.iter().filter(|g| g.region == id).map(|g| g.kept.clone()).collect()
+        self.growing
+            .iter()
+            .filter(|g| g.region == id)
+            .map(|g| g.kept.clone())
+            .collect()
     }
 
-    /// Chooses where to allocate up to `count` blocks. If `regard` is set, blocks that are kept for growing files are not used.
+    /// Chooses where to allocate up to `count` blocks. If `regard` is set, blocks that are kept for
+    /// growing files are not used.
     fn choose(
         &self,
         use_: Use,
@@ -352,7 +419,8 @@ impl Allocator {
         let kept = |id| if regard { self.kept(id) } else { Vec::new() };
         let enough = count.min(RUN_MIN);
         let is_meant = |r: &Region| r.use_ == use_ && !(r.has_small && size == Some(Size::Large));
-        let suits = |id: RegionId, r: &Region| self.is_usable(id, r) && (is_meant(r) || self.shared);
+        let suits =
+            |id: RegionId, r: &Region| self.is_usable(id, r) && (is_meant(r) || self.shared);
         if let Some((id, i)) = near.map(split)
             && let Some(r) = self.regions.get(&id).filter(|r| suits(id, r))
         {
@@ -366,11 +434,17 @@ impl Allocator {
             }
         }
         let mirror = near.map(|n| n.mirror);
-        let mut order: Vec<_> = self.regions.iter().filter(|(id, r)| suits(**id, r)).collect();
+        let mut order: Vec<_> = self
+            .regions
+            .iter()
+            .filter(|(id, r)| suits(**id, r))
+            .collect();
         order.sort_by_key(|(id, r)| (Some(id.0) != mirror, !is_meant(r), !r.has_small, **id));
         let mut longest: Option<(RegionId, u32, u32)> = None;
         for (id, r) in order {
-            let Some((at, n)) = r.find(r.cursor, count, &kept(*id)) else { continue };
+            let Some((at, n)) = r.find(r.cursor, count, &kept(*id)) else {
+                continue;
+            };
             if longest.is_none_or(|(_, _, most)| n > most) {
                 longest = Some((*id, at, n));
             }
@@ -381,20 +455,28 @@ impl Allocator {
         longest
     }
 
-    /// Sets the mirrors that cannot be written to now, and those that directories and large files rotate between.
+    /// Sets the mirrors that cannot be written to now, and those that directories and large files
+    /// rotate between.
     pub fn set_mirrors(&mut self, away: VecSet<MirrorId>, homes: &[MirrorId]) {
         self.away = away;
         self.homes.retain(|home| homes.contains(home));
-        let new: Vec<MirrorId> = homes.iter().copied().filter(|home| !self.homes.contains(home)).collect();
+        let new: Vec<MirrorId> = homes
+            .iter()
+            .copied()
+            .filter(|home| !self.homes.contains(home))
+            .collect();
         self.homes.extend(new);
     }
 
-    /// Records that this node has asked for a region in a mirror. If it got none, the next home takes the mirror's place until
-    /// `set_mirrors`.
+    /// Records that this node has asked for a region in a mirror. If it got none, the next home
+    /// takes the mirror's place until `set_mirrors`.
     pub fn tried(&mut self, use_: Use, mirror: Option<MirrorId>) {
         let Some(mirror) = mirror else { return };
         let got_none = match use_ {
-            Use::Meta => self.unready.take_if(|unready| *unready == mirror).is_some() && self.free_at(use_, mirror) == 0,
+            Use::Meta => {
+                self.unready.take_if(|unready| *unready == mirror).is_some()
+                    && self.free_at(use_, mirror) == 0
+            }
             Use::Data => self.bare_home() == Some(mirror),
             Use::Scattered => false,
         };
@@ -406,17 +488,22 @@ impl Allocator {
     /// Number of free blocks for structures or large files that this node knows of in a mirror.
     fn free_at(&self, use_: Use, mirror: MirrorId) -> u32 {
         let regions = self.regions.range((mirror, 0)..=(mirror, u32::MAX));
-        regions.filter(|(id, r)| r.use_ == use_ && !r.has_small && self.is_usable(**id, r)).map(|(_, r)| self.spare(r)).sum()
+        regions
+            .filter(|(id, r)| r.use_ == use_ && !r.has_small && self.is_usable(**id, r))
+            .map(|(_, r)| self.spare(r))
+            .sum()
     }
 
     /// A home mirror in which this node has no region for data.
     fn bare_home(&self) -> Option<MirrorId> {
-        let is_loading = |home: MirrorId| self.regions.range((home, 0)..=(home, u32::MAX)).any(|(_, r)| r.loading.is_some());
-        self.homes
-            .iter()
-            .take(HOMES_MAX)
-            .copied()
-            .find(|home| !self.away.contains(home) && self.free_at(Use::Data, *home) < LOW && !is_loading(*home))
+        let is_loading = |home: MirrorId| {
+            self.regions
+                .range((home, 0)..=(home, u32::MAX))
+                .any(|(_, r)| r.loading.is_some())
+        };
+        self.homes.iter().take(HOMES_MAX).copied().find(|home| {
+            !self.away.contains(home) && self.free_at(Use::Data, *home) < LOW && !is_loading(*home)
+        })
     }
 
     /// Whether some mirrors cannot be written to now.
@@ -425,17 +512,30 @@ impl Allocator {
     }
 
     fn is_usable(&self, id: RegionId, region: &Region) -> bool {
-        !region.closed && self.spare(region) > 0 && !self.away.contains(&id.0) && !self.withheld.contains(&id.0)
+        !region.closed
+            && self.spare(region) > 0
+            && !self.away.contains(&id.0)
+            && !self.withheld.contains(&id.0)
     }
 
-    /// Follows a configuration. Ends the leases in mirrors that no longer exist, and returns their regions.
-    pub fn enter(&mut self, revision: Revision, exists: impl Fn(MirrorId) -> bool) -> Vec<RegionId> {
+    /// Follows a configuration. Ends the leases in mirrors that no longer exist, and returns their
+    /// regions.
+    pub fn enter(
+        &mut self,
+        revision: Revision,
+        exists: impl Fn(MirrorId) -> bool,
+    ) -> Vec<RegionId> {
         if revision <= self.revision {
             return Vec::new();
         }
         self.revision = revision;
         self.withheld.clear();
-        let released: Vec<RegionId> = self.regions.keys().copied().filter(|id| !exists(id.0)).collect();
+        let released: Vec<RegionId> = self
+            .regions
+            .keys()
+            .copied()
+            .filter(|id| !exists(id.0))
+            .collect();
         released.iter().for_each(|id| drop(self.gone(*id)));
         released
     }
@@ -445,7 +545,8 @@ impl Allocator {
         self.revision
     }
 
-    /// Promises to allocate nothing in these mirrors until a revision ends. Returns false if the allocator is in another one.
+    /// Promises to allocate nothing in these mirrors until a revision ends. Returns false if the
+    /// allocator is in another one.
     pub fn withhold(&mut self, revision: Revision, mirrors: &VecSet<MirrorId>) -> bool {
         if revision == self.revision {
             self.withheld.extend(mirrors);
@@ -458,10 +559,12 @@ impl Allocator {
         !self.withheld.is_empty()
     }
 
-    /// Whether a mirror has blocks that this node has allocated or freed, and that the disks may not show yet.
+    /// Whether a mirror has blocks that this node has allocated or freed, and that the disks may
+    /// not show yet.
     pub fn is_changing(&self, mirror: MirrorId) -> bool {
         let blocks = BlockNo::new(mirror, 0)..=BlockNo::new(mirror, u32::MAX);
-        self.pending.range(blocks.clone()).next().is_some() || self.leaving.range(blocks).next().is_some()
+        self.pending.range(blocks.clone()).next().is_some()
+            || self.leaving.range(blocks).next().is_some()
     }
 
     /// Whether any leased region has free blocks that can be allocated, for either use.
@@ -469,7 +572,8 @@ impl Allocator {
         self.regions.iter().any(|(id, r)| self.is_usable(*id, r))
     }
 
-    /// Lets each leased region serve both uses, until another region is leased. Call this if no other region is available.
+    /// Lets each leased region serve both uses, until another region is leased. Call this if no
+    /// other region is available.
     pub fn share(&mut self) {
         self.shared = true;
     }
@@ -484,7 +588,10 @@ impl Allocator {
         for i in at..at + n {
             self.pending.insert(join(id, i), Pending::Unwritten);
         }
-        Extent { start: join(id, at), len: n }
+        Extent {
+            start: join(id, at),
+            len: n,
+        }
     }
 
     /// Whether a block is allocated here and nothing of it is durable yet.
@@ -505,13 +612,15 @@ impl Allocator {
         }
     }
 
-    /// Records that a block gets early data. A call of `durable` or `unalloc` follows, unless the node departs.
+    /// Records that a block gets early data. A call of `durable` or `unalloc` follows, unless the
+    /// node departs.
     pub fn sent_early(&mut self, block: BlockNo, outcome: &mut Outcome) {
         self.pending.insert(block, Pending::Early);
         self.decided(block, outcome);
     }
 
-    /// Records that an operation frees a block. A call of `freed` follows when the block has come back.
+    /// Records that an operation frees a block. A call of `freed` follows when the block has come
+    /// back.
     pub fn leaves(&mut self, block: BlockNo) {
         let is_ours = self.regions.contains_key(&split(block).0);
         self.leaving.insert(block, is_ours);
@@ -522,9 +631,9 @@ impl Allocator {
         !self.leaving.is_empty()
     }
 
-    /// Cancels the return of a block that was freed here. Either its freeing can never be written, or the block is being
-    /// written to. In the second case another node may have allocated the block since, and this node has acquired the
-    /// object in it.
+    /// Cancels the return of a block that was freed here. Either its freeing can never be written,
+    /// or the block is being written to. In the second case another node may have allocated the
+    /// block since, and this node has acquired the object in it.
     pub fn stays(&mut self, block: BlockNo) {
         self.leaving.remove(&block);
     }
@@ -545,7 +654,9 @@ impl Allocator {
             if !questions.is_empty() {
                 self.known(block);
             }
-            outcome.answers.extend(questions.into_iter().map(|q| (block, q)));
+            outcome
+                .answers
+                .extend(questions.into_iter().map(|q| (block, q)));
         }
     }
 
@@ -560,7 +671,8 @@ impl Allocator {
         }
     }
 
-    /// Handles a block that is no longer pending. It may still be reserved, even if its region has come back here.
+    /// Handles a block that is no longer pending. It may still be reserved, even if its region has
+    /// come back here.
     fn unreserve(&mut self, block: BlockNo, outcome: &mut Outcome) {
         if self.reserved.remove(&block) {
             outcome.unreserve.push(block);
@@ -602,15 +714,18 @@ impl Allocator {
         for k in 0..extent.len {
             let block = BlockNo::new(extent.start.mirror, extent.start.index + k);
             match self.pending.get(block) {
-                Some(Pending::Unwritten | Pending::Early) => self.freed(block, Forgotten::Absent, outcome),
+                Some(Pending::Unwritten | Pending::Early) => {
+                    self.freed(block, Forgotten::Absent, outcome)
+                }
                 Some(Pending::Adopted) => self.freed(block, Forgotten::Kept, outcome),
                 Some(Pending::Written) | None => {}
             }
         }
     }
 
-    /// Handles a question about a block as an inode. If the block has just been allocated, the answer must wait until its use
-    /// is decided, and this returns false. Otherwise the block will not be allocated in this lease, and this returns true.
+    /// Handles a question about a block as an inode. If the block has just been allocated, the
+    /// answer must wait until its use is decided, and this returns false. Otherwise the block will
+    /// not be allocated in this lease, and this returns true.
     pub fn asked(&mut self, block: BlockNo, question: Question) -> bool {
         if self.pending.get(block) == Some(Pending::Unwritten) {
             self.questions.entry(block).or_default().push(question);
@@ -631,8 +746,8 @@ impl Allocator {
         }
     }
 
-    /// Starts a lease, or updates the blocks that must not be allocated (`busy`). The caller must then read the region's
-    /// free blocks, and pass them to `loaded` with the returned number.
+    /// Starts a lease, or updates the blocks that must not be allocated (`busy`). The caller must
+    /// then read the region's free blocks, and pass them to `loaded` with the returned number.
     pub fn leased(&mut self, id: RegionId, use_: Use, busy: &[u32]) -> u64 {
         self.next_load += 1;
         if !self.regions.contains_key(&id) {
@@ -650,7 +765,11 @@ impl Allocator {
             has_small: false,
         });
         r.closed = false;
-        r.busy = busy.iter().filter(|i| **i / REGION_BLOCKS == id.1).map(|i| i % REGION_BLOCKS).collect();
+        r.busy = busy
+            .iter()
+            .filter(|i| **i / REGION_BLOCKS == id.1)
+            .map(|i| i % REGION_BLOCKS)
+            .collect();
         r.loading = None;
         let all: Vec<u32> = r.busy.iter().copied().filter(|i| r.get(*i)).collect();
         for i in all {
@@ -663,16 +782,24 @@ impl Allocator {
     /// Sets the free blocks of a region as they are on the disks.
     /// Returns false if the lease has ended, or a newer load has begun.
     pub fn loaded(&mut self, id: RegionId, load: u64, blocks: u32, free: &[u64]) -> bool {
-        let Some(r) = self.regions.get_mut(&id) else { return false };
+        let Some(r) = self.regions.get_mut(&id) else {
+            return false;
+        };
         if r.loading.as_ref().is_none_or(|(n, _)| *n != load) {
             return false;
         }
         let changes = r.loading.take().map(|(_, c)| c).unwrap_or_default();
-        let size = blocks.saturating_sub(id.1.saturating_mul(REGION_BLOCKS)).min(REGION_BLOCKS);
+        let size = blocks
+            .saturating_sub(id.1.saturating_mul(REGION_BLOCKS))
+            .min(REGION_BLOCKS);
         r.words = (0..WORDS as u32)
             .map(|w| {
                 let inside = size.saturating_sub(w * 64).min(64);
-                let mask = if inside == 64 { !0 } else { (1u64 << inside) - 1 };
+                let mask = if inside == 64 {
+                    !0
+                } else {
+                    (1u64 << inside) - 1
+                };
                 free.get(w as usize).copied().unwrap_or(0) & mask
             })
             .collect();
@@ -691,13 +818,18 @@ impl Allocator {
         true
     }
 
-    /// Stops allocating blocks of a region. Returns its written blocks that are not durable yet. The caller should flush them.
+    /// Stops allocating blocks of a region. Returns its written blocks that are not durable yet.
+    /// The caller should flush them.
     pub fn close(&mut self, id: RegionId) -> Vec<BlockNo> {
         if let Some(r) = self.regions.get_mut(&id) {
             r.closed = true;
         }
         let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
-        self.pending.range(range).filter(|(_, p)| *p == Pending::Written).map(|(b, _)| b).collect()
+        self.pending
+            .range(range)
+            .filter(|(_, p)| *p == Pending::Written)
+            .map(|(b, _)| b)
+            .collect()
     }
 
     /// Ends the lease of a region. Returns its reserved blocks, as indexes within the mirror.
@@ -705,7 +837,9 @@ impl Allocator {
         self.regions.remove(&id);
         self.growing.retain(|g| g.region != id);
         let range = join(id, 0)..=join(id, REGION_BLOCKS - 1);
-        self.leaving.range_mut(range.clone()).for_each(|(_, is_ours)| *is_ours = false);
+        self.leaving
+            .range_mut(range.clone())
+            .for_each(|(_, is_ours)| *is_ours = false);
         let reserved: Vec<BlockNo> = self.pending.range(range).map(|(b, _)| b).collect();
         self.reserved.extend(&reserved);
         reserved.into_iter().map(|b| b.index).collect()
@@ -716,12 +850,20 @@ impl Allocator {
         self.regions.get(&id).map(|r| r.use_)
     }
 
-    /// Returns a use that is short of free blocks, and the mirror in which to lease a region for it.
-    /// `near`: where the last blocks were allocated.
+    /// Returns a use that is short of free blocks, and the mirror in which to lease a region for
+    /// it. `near`: where the last blocks were allocated.
     pub fn short(&self, near: Option<MirrorId>) -> Option<(Use, Option<MirrorId>)> {
-        let within_reach = || self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0)).map(|(_, r)| r);
+        let within_reach = || {
+            self.regions
+                .iter()
+                .filter(|(id, _)| !self.away.contains(&id.0))
+                .map(|(_, r)| r)
+        };
         let short = [Use::Meta, Use::Data].into_iter().find(|u| {
-            let free: u32 = within_reach().filter(|r| r.use_ == *u && !r.closed).map(|r| self.spare(r)).sum();
+            let free: u32 = within_reach()
+                .filter(|r| r.use_ == *u && !r.closed)
+                .map(|r| self.spare(r))
+                .sum();
             free < LOW && !within_reach().any(|r| r.use_ == *u && r.loading.is_some())
         });
         short
@@ -740,8 +882,9 @@ impl Allocator {
         self.regions.get(&id).is_some_and(|r| r.loading.is_some())
     }
 
-    /// Regions that this node should request, best first. `mine` says whether this node is the region's master. The list includes
-    /// leased regions if the disks have more free blocks there than this node knows, because other nodes have freed some.
+    /// Regions that this node should request, best first. `mine` says whether this node is the
+    /// region's master. The list includes leased regions if the disks have more free blocks there
+    /// than this node knows, because other nodes have freed some.
     pub fn candidates(
         &self,
         spaces: &[(MirrorId, Space)],
@@ -760,7 +903,13 @@ impl Allocator {
                 };
                 if *free > known {
                     let leased = self.regions.contains_key(&id);
-                    all.push((Some(*mirror) != near && near.is_some(), leased, !mine(id), std::cmp::Reverse(*free - known), id));
+                    all.push((
+                        Some(*mirror) != near && near.is_some(),
+                        leased,
+                        !mine(id),
+                        std::cmp::Reverse(*free - known),
+                        id,
+                    ));
                 }
             }
         }
@@ -770,12 +919,19 @@ impl Allocator {
 
     /// Whether this node has a region, and knows that it can allocate none of its blocks.
     pub fn is_spent(&self, id: RegionId) -> bool {
-        self.regions.get(&id).is_some_and(|r| !r.closed && r.loading.is_none() && self.spare(r) == 0)
+        self.regions
+            .get(&id)
+            .is_some_and(|r| !r.closed && r.loading.is_none() && self.spare(r) == 0)
     }
 
     /// Whether a region whose disks show this many free blocks may have one for this node.
     pub fn may_gain(&self, id: RegionId, free: u32) -> bool {
-        !self.is_spent(id) || free as usize > self.pending.range(join(id, 0)..=join(id, REGION_BLOCKS - 1)).count()
+        !self.is_spent(id)
+            || free as usize
+                > self
+                    .pending
+                    .range(join(id, 0)..=join(id, REGION_BLOCKS - 1))
+                    .count()
     }
 
     /// Number of blocks that a region can give, if this node leases it.
@@ -783,13 +939,27 @@ impl Allocator {
         self.regions.get(&id).map_or(0, |r| self.spare(r))
     }
 
-    /// Regions whose leases this node should release: those without free blocks, and those beyond the maximum number.
+    /// Regions whose leases this node should release: those without free blocks, and those beyond
+    /// the maximum number.
     pub fn surplus(&self) -> Vec<RegionId> {
         let mut out = Vec::new();
-        for kind in [(Use::Meta, false), (Use::Data, false), (Use::Data, true), (Use::Scattered, false)] {
-            let most = if kind.0 == Use::Scattered { wishes::SCATTERED_MAX } else { REGIONS_MAX };
-            let of = self.regions.iter().filter(|(id, _)| !self.away.contains(&id.0));
-            let of = of.filter(|(_, r)| (r.use_, r.has_small) == kind && !r.closed && r.loading.is_none());
+        for kind in [
+            (Use::Meta, false),
+            (Use::Data, false),
+            (Use::Data, true),
+            (Use::Scattered, false),
+        ] {
+            let most = if kind.0 == Use::Scattered {
+                wishes::SCATTERED_MAX
+            } else {
+                REGIONS_MAX
+            };
+            let of = self
+                .regions
+                .iter()
+                .filter(|(id, _)| !self.away.contains(&id.0));
+            let of = of
+                .filter(|(_, r)| (r.use_, r.has_small) == kind && !r.closed && r.loading.is_none());
             let mut of: Vec<(u32, RegionId)> = of.map(|(id, r)| (self.spare(r), *id)).collect();
             of.sort();
             let count = of.len();
@@ -816,14 +986,38 @@ impl Allocator {
 
     /// Forgets everything except the state of the mirrors.
     pub fn reset(&mut self) {
-        let Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, streams, .. } = std::mem::take(self);
+        let Allocator {
+            next_load,
+            is_compact,
+            has_floor,
+            away,
+            revision,
+            withheld,
+            homes,
+            streams,
+            ..
+        } = std::mem::take(self);
         let streams = streams.reset();
-        *self = Allocator { next_load, is_compact, has_floor, away, revision, withheld, homes, streams, ..Allocator::default() };
+        *self = Allocator {
+            next_load,
+            is_compact,
+            has_floor,
+            away,
+            revision,
+            withheld,
+            homes,
+            streams,
+            ..Allocator::default()
+        };
     }
 
-    /// Like `reset`, but keeps the blocks that the write-behind has. Call this when the node has lost its tokens.
+    /// Like `reset`, but keeps the blocks that the write-behind has. Call this when the node has
+    /// lost its tokens.
     pub fn park(&mut self) {
-        let (pending, mut leaving) = (std::mem::take(&mut self.pending), std::mem::take(&mut self.leaving));
+        let (pending, mut leaving) = (
+            std::mem::take(&mut self.pending),
+            std::mem::take(&mut self.leaving),
+        );
         self.reset();
         pending
             .iter()
@@ -833,7 +1027,8 @@ impl Allocator {
         self.leaving = leaving;
     }
 
-    /// Forgets blocks whose versions the write-behind has dropped. The next load of their region shows whether they are free.
+    /// Forgets blocks whose versions the write-behind has dropped. The next load of their region
+    /// shows whether they are free.
     pub fn abandon(&mut self, blocks: Extent) {
         for block in blocks.blocks() {
             self.pending.remove(block);
@@ -843,20 +1038,34 @@ impl Allocator {
 
     /// Whether any of these blocks is allocated here, and not durable yet.
     pub fn has_pending(&self, blocks: Extent) -> bool {
-        self.pending.range(blocks.start..=blocks.end()).any(|(block, _)| block < blocks.end())
+        self.pending
+            .range(blocks.start..=blocks.end())
+            .any(|(block, _)| block < blocks.end())
     }
 
     /// Panics if an invariant is broken.
     pub fn check_invariants(&self) {
         for (id, r) in &self.regions {
-            assert_eq!(r.free, r.words.iter().map(|w| w.count_ones()).sum::<u32>(), "free count of {id:?}");
+            assert_eq!(
+                r.free,
+                r.words.iter().map(|w| w.count_ones()).sum::<u32>(),
+                "free count of {id:?}"
+            );
             for i in &r.busy {
                 assert!(!r.get(*i), "{id:?}: {i} is busy and free");
             }
         }
-        for b in self.pending.iter().map(|(block, _)| block).chain(self.leaving.keys().copied()) {
+        for b in self
+            .pending
+            .iter()
+            .map(|(block, _)| block)
+            .chain(self.leaving.keys().copied())
+        {
             let (id, i) = split(b);
-            assert!(self.regions.get(&id).is_none_or(|r| !r.get(i)), "{b} is free, and allocated or leaving");
+            assert!(
+                self.regions.get(&id).is_none_or(|r| !r.get(i)),
+                "{b} is free, and allocated or leaving"
+            );
         }
     }
 }

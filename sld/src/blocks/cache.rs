@@ -1,22 +1,27 @@
-//! Clean blocks in memory, each under the object whose token keeps it valid, and the fetches that are in flight.
+//! Clean blocks in memory, each under the object whose token keeps it valid, and the fetches that
+//! are in flight.
 //!
 //! Invariants:
-//! - A cached block is the newest version that exists anywhere: its object's token is held, and the block is not dirty here.
-//! - The blocks of an object whose token has left may stay *asleep*. No caller sees them, and they are the first to be evicted. An
-//!   object has either sleeping blocks or others, and only `wake` turns the first into the second.
-//! - A block is fetched once, however many callers wait for it. If it was written in the meantime, or its object's token
-//!   was given up, the fetched contents are dropped.
+//! - A cached block is the newest version that exists anywhere: its object's token is held, and the
+//!   block is not dirty here.
+//! - The blocks of an object whose token has left may stay *asleep*. No caller sees them, and they
+//!   are the first to be evicted. An object has either sleeping blocks or others, and only `wake`
+//!   turns the first into the second.
+//! - A block is fetched once, however many callers wait for it. If it was written in the meantime,
+//!   or its object's token was given up, the fetched contents are dropped.
 //!
-//! A miss costs a round trip for one structure, but read-ahead hides it for file data. So the two have separate lists, and file data
-//! displaces structures only while these fill more than half of the cache. The reverse holds too. Only the most recent structures
-//! stay whole, and the cache packs the others.
+//! A miss costs a round trip for one structure, but read-ahead hides it for file data. So the two
+//! have separate lists, and file data displaces structures only while these fill more than half of
+//! the cache. The reverse holds too. Only the most recent structures stay whole, and the cache
+//! packs the others.
 //!
-//! A run of file data is one entry. Far into a large file, a run stays only until a program has read it. The kernel caches it from
-//! then on, and the next run gets its warm memory. The kernel caches nothing for a program that has the file open for writing. So a
-//! run that is fetched again soon stays.
+//! A run of file data is one entry. Far into a large file, a run stays only until a program has
+//! read it. The kernel caches it from then on, and the next run gets its warm memory. The kernel
+//! caches nothing for a program that has the file open for writing. So a run that is fetched again
+//! soon stays.
 //!
-//! Bounds: `bytes_max` limits the clean blocks with their bookkeeping. The waiting callers and the limit of read-ahead bound the
-//! number of fetches.
+//! Bounds: `bytes_max` limits the clean blocks with their bookkeeping. The waiting callers and the
+//! limit of read-ahead bound the number of fetches.
 //!
 //! Excludes: dirty blocks (`writeback`), the fetches themselves (the shell).
 
@@ -27,8 +32,8 @@ use lru::LruCache;
 use mirror::{Kind, Tag};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The bookkeeping for one block: a node of its list (80 bytes), a slot in the list's table (40) and a key in `owned` (56). Tables
-/// and trees can be half empty, and these figures include that.
+/// The bookkeeping for one block: a node of its list (80 bytes), a slot in the list's table (40)
+/// and a key in `owned` (56). Tables and trees can be half empty, and these figures include that.
 const ENTRY_BYTES: usize = 176;
 /// The memory of a whole block. Its buffer has a count of references (32 bytes).
 const WHOLE_BYTES: usize = BLOCK_SIZE + 32 + ENTRY_BYTES;
@@ -82,7 +87,8 @@ pub struct Cache<W> {
     data_blocks: usize,
     /// The first block of each run in `data`, and its end.
     runs: BTreeMap<BlockNo, BlockNo>,
-    /// The last runs that have left as a stream, with their lengths. Together they would fit into the cache.
+    /// The last runs that have left as a stream, with their lengths. Together they would fit into
+    /// the cache.
     passed: LruCache<BlockNo, usize>,
     passed_blocks: usize,
     /// The structures that callers have used last.
@@ -92,19 +98,25 @@ pub struct Cache<W> {
     cold_bytes: usize,
     /// The entries of all lists, by object.
     owned: BTreeSet<(ObjectId, BlockNo)>,
-    /// The blocks that were free when they were read. They can change under any object's token, so they never sleep.
+    /// The blocks that were free when they were read. They can change under any object's token, so
+    /// they never sleep.
     free: BTreeSet<(ObjectId, BlockNo)>,
     /// The objects whose blocks sleep, each with the number of its last grant.
     asleep: LruCache<ObjectId, u64>,
     bytes_max: usize,
-    /// The object is part of the key: a fetch under one object's token says nothing about the block under another's.
+    /// The object is part of the key: a fetch under one object's token says nothing about the block
+    /// under another's.
     fetches: BTreeMap<(BlockNo, ObjectId), Fetch<W>>,
     fetching: usize,
     next: u64,
 }
 
 fn first_of(blocks: &BTreeSet<(ObjectId, BlockNo)>, object: ObjectId) -> Option<BlockNo> {
-    blocks.range((object, BlockNo::unpack(0))..).next().filter(|(owner, _)| *owner == object).map(|(_, block)| *block)
+    blocks
+        .range((object, BlockNo::unpack(0))..)
+        .next()
+        .filter(|(owner, _)| *owner == object)
+        .map(|(_, block)| *block)
 }
 
 impl<W> Cache<W> {
@@ -148,63 +160,117 @@ impl<W> Cache<W> {
             return (whole.object == object).then(|| whole.data.clone());
         }
         let first = self.entry_of(block);
-        if let Some(entry) = self.data.get_mut(&first).filter(|entry| entry.object == object) {
+        if let Some(entry) = self
+            .data
+            .get_mut(&first)
+            .filter(|entry| entry.object == object)
+        {
             let data = entry.blocks[(block.index - first.index) as usize].clone();
             if entry.last.replace(block) != Some(block) {
                 self.delivered(first, 1);
             }
             return Some(data);
         }
-        let data = self.cold.peek(&block).filter(|(owner, _)| *owner == object)?.1.unpack();
+        let data = self
+            .cold
+            .peek(&block)
+            .filter(|(owner, _)| *owner == object)?
+            .1
+            .unpack();
         self.pop_cold(block);
-        self.recent.put(block, Whole { object, data: data.clone() });
+        self.recent.put(
+            block,
+            Whole {
+                object,
+                data: data.clone(),
+            },
+        );
         self.make_space();
         Some(data)
     }
 
     /// The first block of the run that holds a block, or else the block itself.
     fn entry_of(&self, block: BlockNo) -> BlockNo {
-        self.runs.range(..=block).next_back().filter(|(_, end)| **end > block).map_or(block, |(first, _)| *first)
+        self.runs
+            .range(..=block)
+            .next_back()
+            .filter(|(_, end)| **end > block)
+            .map_or(block, |(first, _)| *first)
     }
 
     /// The object under which a block is cached as a structure.
     fn structure_of(&self, block: BlockNo) -> Option<ObjectId> {
-        self.recent.peek(&block).map(|whole| whole.object).or_else(|| self.cold.peek(&block).map(|(owner, _)| *owner))
+        self.recent
+            .peek(&block)
+            .map(|whole| whole.object)
+            .or_else(|| self.cold.peek(&block).map(|(owner, _)| *owner))
     }
 
     /// A structure without its zeros, if it is cached.
     pub fn packed(&self, object: ObjectId, block: BlockNo) -> Option<Packed> {
-        self.structure_of(block).filter(|owner| *owner == object && !self.is_asleep(object))?;
-        let recent = self.recent.peek(&block).map(|whole| Packed::new(&whole.data));
+        self.structure_of(block)
+            .filter(|owner| *owner == object && !self.is_asleep(object))?;
+        let recent = self
+            .recent
+            .peek(&block)
+            .map(|whole| Packed::new(&whole.data));
         recent.or_else(|| self.cold.peek(&block).map(|(_, packed)| packed.clone()))
     }
 
     /// The cached structures of an object in some extents.
-    pub fn structures_in(&self, object: ObjectId, extents: &[Extent]) -> impl Iterator<Item = BlockNo> {
-        let cached = extents.iter().flat_map(move |blocks| self.owned.range((object, blocks.start)..(object, blocks.end())));
-        cached.map(|(_, block)| *block).filter(|block| self.structure_of(*block).is_some())
+    pub fn structures_in(
+        &self,
+        object: ObjectId,
+        extents: &[Extent],
+    ) -> impl Iterator<Item = BlockNo> {
+        let cached = extents.iter().flat_map(move |blocks| {
+            self.owned
+                .range((object, blocks.start)..(object, blocks.end()))
+        });
+        cached
+            .map(|(_, block)| *block)
+            .filter(|block| self.structure_of(*block).is_some())
     }
 
     /// Whether a block is cached or being fetched.
     pub fn has(&self, object: ObjectId, block: BlockNo) -> bool {
-        let owner = self.data.peek(&self.entry_of(block)).map(|entry| entry.object).or_else(|| self.structure_of(block));
+        let owner = self
+            .data
+            .peek(&self.entry_of(block))
+            .map(|entry| entry.object)
+            .or_else(|| self.structure_of(block));
         owner == Some(object) && !self.is_asleep(object) || self.fetch_of(object, block).is_some()
     }
 
     /// Whether the disks have said that a block holds data of this object.
     pub fn vouches(&self, object: ObjectId, block: BlockNo) -> bool {
-        self.data.peek(&self.entry_of(block)).is_some_and(|entry| entry.is_owned && entry.object == object)
+        self.data
+            .peek(&self.entry_of(block))
+            .is_some_and(|entry| entry.is_owned && entry.object == object)
             && !self.is_asleep(object)
     }
 
-    /// Caches a block whose tag has this kind, and drops the least recently used ones beyond the limit.
+    /// Caches a block whose tag has this kind, and drops the least recently used ones beyond the
+    /// limit.
     pub fn insert(&mut self, object: ObjectId, block: BlockNo, kind: Kind, data: &[u8]) {
         self.drop_asleep(object);
-        self.evict(Extent { start: block, len: 1 });
+        self.evict(Extent {
+            start: block,
+            len: 1,
+        });
         // The block may outlive its neighbours, and must not keep their common buffer alive.
         let data = Block::copy_from_slice(data);
         if matches!(kind, Kind::Data | Kind::Free) {
-            self.put(block, Data { object, blocks: [data].into(), is_owned: kind == Kind::Data, unread: None, last: None });
+            self.put(
+                block,
+                Data {
+                    object,
+                    blocks: [data].into(),
+                    is_owned: kind == Kind::Data,
+                    unread: None,
+                    last: None,
+                },
+            );
         } else {
             self.owned.insert((object, block));
             self.recent.put(block, Whole { object, data });
@@ -215,7 +281,10 @@ impl<W> Cache<W> {
     /// Caches a block or a run that has become durable, unless it is part of a stream.
     pub fn insert_written(&mut self, object: ObjectId, start: BlockNo, tag: Tag, data: &Block) {
         if data.len() == BLOCK_SIZE || !self.is_stream(tag) {
-            let blocks = data.chunks(BLOCK_SIZE).zip(0..).map(|(block, n)| (tag.nth(n), data.slice_ref(block)));
+            let blocks = data
+                .chunks(BLOCK_SIZE)
+                .zip(0..)
+                .map(|(block, n)| (tag.nth(n), data.slice_ref(block)));
             self.insert_all(object, start, &Vec::from_iter(blocks));
         }
     }
@@ -225,25 +294,49 @@ impl<W> Cache<W> {
     }
 
     fn insert_all(&mut self, object: ObjectId, start: BlockNo, blocks: &[(Tag, Block)]) {
-        let extent = Extent { start, len: blocks.len() as u32 };
+        let extent = Extent {
+            start,
+            len: blocks.len() as u32,
+        };
         if extent.len < RUN_MIN || blocks.iter().any(|(tag, _)| tag.kind != Kind::Data) {
-            return extent.blocks().zip(blocks).for_each(|(block, (tag, data))| self.insert(object, block, tag.kind, data));
+            return extent
+                .blocks()
+                .zip(blocks)
+                .for_each(|(block, (tag, data))| self.insert(object, block, tag.kind, data));
         }
         self.drop_asleep(object);
         self.evict(extent);
-        let unread = (self.is_stream(blocks[0].0) && !self.passed.contains(&start)).then_some(blocks.len());
+        let unread =
+            (self.is_stream(blocks[0].0) && !self.passed.contains(&start)).then_some(blocks.len());
         let blocks = blocks.iter().map(|(_, data)| data.clone()).collect();
-        self.put(start, Data { object, blocks, is_owned: true, unread, last: None });
+        self.put(
+            start,
+            Data {
+                object,
+                blocks,
+                is_owned: true,
+                unread,
+                last: None,
+            },
+        );
         self.make_space();
     }
 
     fn put(&mut self, start: BlockNo, entry: Data) {
         if entry.blocks.len() > 1 {
-            self.runs.insert(start, Extent { start, len: entry.blocks.len() as u32 }.end());
+            self.runs.insert(
+                start,
+                Extent {
+                    start,
+                    len: entry.blocks.len() as u32,
+                }
+                .end(),
+            );
         }
         self.data_blocks += entry.blocks.len();
         self.owned.insert((entry.object, start));
-        self.free.extend((!entry.is_owned).then_some((entry.object, start)));
+        self.free
+            .extend((!entry.is_owned).then_some((entry.object, start)));
         self.data.put(start, entry);
     }
 
@@ -255,13 +348,39 @@ impl<W> Cache<W> {
 
     /// Replaces the runs at both ends of an extent by their single blocks outside it.
     fn split_runs_at(&mut self, blocks: Extent) {
-        for edge in [blocks.start, BlockNo::new(blocks.start.mirror, blocks.end().index.saturating_sub(1))] {
+        for edge in [
+            blocks.start,
+            BlockNo::new(blocks.start.mirror, blocks.end().index.saturating_sub(1)),
+        ] {
             let start = self.entry_of(edge);
-            let Some(run) = self.runs.contains_key(&start).then(|| self.pop_data(start)).flatten() else { continue };
-            let all = Extent { start, len: run.blocks.len() as u32 }.blocks().zip(&run.blocks);
-            for (block, data) in all.filter(|(block, _)| !(blocks.start..blocks.end()).contains(block)) {
+            let Some(run) = self
+                .runs
+                .contains_key(&start)
+                .then(|| self.pop_data(start))
+                .flatten()
+            else {
+                continue;
+            };
+            let all = Extent {
+                start,
+                len: run.blocks.len() as u32,
+            }
+            .blocks()
+            .zip(&run.blocks);
+            for (block, data) in
+                all.filter(|(block, _)| !(blocks.start..blocks.end()).contains(block))
+            {
                 let blocks = [Block::copy_from_slice(data)].into();
-                self.put(block, Data { object: run.object, blocks, is_owned: true, unread: None, last: None });
+                self.put(
+                    block,
+                    Data {
+                        object: run.object,
+                        blocks,
+                        is_owned: true,
+                        unread: None,
+                        last: None,
+                    },
+                );
             }
         }
     }
@@ -311,7 +430,11 @@ impl<W> Cache<W> {
     /// Drops the entry that begins at a block.
     fn remove(&mut self, block: BlockNo) {
         if self.pop_data(block).is_none()
-            && let Some(object) = self.recent.pop(&block).map(|whole| whole.object).or_else(|| self.pop_cold(block))
+            && let Some(object) = self
+                .recent
+                .pop(&block)
+                .map(|whole| whole.object)
+                .or_else(|| self.pop_cold(block))
         {
             self.owned.remove(&(object, block));
         }
@@ -325,21 +448,35 @@ impl<W> Cache<W> {
         }
     }
 
-    fn fetches_over(&self, blocks: Extent) -> impl DoubleEndedIterator<Item = ((BlockNo, ObjectId), u32)> {
-        let from = BlockNo::new(blocks.start.mirror, blocks.start.index.saturating_sub(RUN_MAX - 1));
-        let near = self.fetches.range((from, ObjectId::Inode(0))..(blocks.end(), ObjectId::Inode(0)));
+    fn fetches_over(
+        &self,
+        blocks: Extent,
+    ) -> impl DoubleEndedIterator<Item = ((BlockNo, ObjectId), u32)> {
+        let from = BlockNo::new(
+            blocks.start.mirror,
+            blocks.start.index.saturating_sub(RUN_MAX - 1),
+        );
+        let near = self
+            .fetches
+            .range((from, ObjectId::Inode(0))..(blocks.end(), ObjectId::Inode(0)));
         near.map(|(key, fetch)| (*key, fetch.len))
             .filter(move |((start, _), len)| blocks.start.index.saturating_sub(start.index) < *len)
     }
 
     /// The blocks of the fetch that brings a block.
     fn fetch_of(&self, object: ObjectId, block: BlockNo) -> Option<Extent> {
-        let mut over = self.fetches_over(Extent { start: block, len: 1 });
-        over.rfind(|((_, of), _)| *of == object).map(|((start, _), len)| Extent { start, len })
+        let mut over = self.fetches_over(Extent {
+            start: block,
+            len: 1,
+        });
+        over.rfind(|((_, of), _)| *of == object)
+            .map(|((start, _), len)| Extent { start, len })
     }
 
     fn end_fetch(&mut self, key: (BlockNo, ObjectId)) -> Option<Fetch<W>> {
-        self.fetches.remove(&key).inspect(|fetch| self.fetching -= fetch.len as usize)
+        self.fetches
+            .remove(&key)
+            .inspect(|fetch| self.fetching -= fetch.len as usize)
     }
 
     /// Whether any block of an object is in memory.
@@ -347,7 +484,8 @@ impl<W> Cache<W> {
         first_of(&self.owned, object).is_some()
     }
 
-    /// Drops the blocks of an object whose token is gone. Also drops the callers that wait for fetches of its blocks.
+    /// Drops the blocks of an object whose token is gone. Also drops the callers that wait for
+    /// fetches of its blocks.
     pub fn drop_object(&mut self, object: ObjectId) {
         while let Some(block) = first_of(&self.owned, object) {
             self.remove(block);
@@ -367,7 +505,8 @@ impl<W> Cache<W> {
         !self.asleep.is_empty() && self.asleep.contains(&object)
     }
 
-    /// Like `drop_object`, but the blocks stay asleep. `grant` is the number of the grant that has ended.
+    /// Like `drop_object`, but the blocks stay asleep. `grant` is the number of the grant that has
+    /// ended.
     pub fn put_asleep(&mut self, object: ObjectId, grant: u64) {
         self.drop_asleep(object);
         self.drop_fetches(object);
@@ -377,25 +516,42 @@ impl<W> Cache<W> {
         if self.has_object(object) {
             self.asleep.put(object, grant);
         }
-        if let Some((&oldest, _)) = self.asleep.peek_lru().filter(|_| self.asleep.len() > ASLEEP_MAX) {
+        if let Some((&oldest, _)) = self
+            .asleep
+            .peek_lru()
+            .filter(|_| self.asleep.len() > ASLEEP_MAX)
+        {
             self.drop_object(oldest);
         }
     }
 
-    /// Wakes the blocks of an object, except those that have `changed` since a grant. Drops all if they are of another grant.
+    /// Wakes the blocks of an object, except those that have `changed` since a grant. Drops all if
+    /// they are of another grant.
     pub fn wake(&mut self, object: ObjectId, since: u64, changed: &[Extent]) -> Outdated {
         if self.asleep.peek(&object) != Some(&since) {
             self.drop_asleep(object);
             return Outdated::default();
         }
         let structures = self.structures_in(object, changed).collect();
-        let is_cached = |block: &BlockNo| self.data.peek(&self.entry_of(*block)).is_some_and(|entry| entry.object == object);
-        let pages =
-            changed.iter().filter(|blocks| blocks.len < RUN_MIN).flat_map(|blocks| blocks.blocks()).filter(is_cached).collect();
+        let is_cached = |block: &BlockNo| {
+            self.data
+                .peek(&self.entry_of(*block))
+                .is_some_and(|entry| entry.object == object)
+        };
+        let pages = changed
+            .iter()
+            .filter(|blocks| blocks.len < RUN_MIN)
+            .flat_map(|blocks| blocks.blocks())
+            .filter(is_cached)
+            .collect();
         for blocks in changed {
             // An extent can be far longer than the cache.
             self.split_runs_at(*blocks);
-            while let Some(&(_, block)) = self.owned.range((object, blocks.start)..(object, blocks.end())).next() {
+            while let Some(&(_, block)) = self
+                .owned
+                .range((object, blocks.start)..(object, blocks.end()))
+                .next()
+            {
                 self.remove(block);
             }
         }
@@ -412,39 +568,78 @@ impl<W> Cache<W> {
 
     /// Drops everything.
     pub fn clear(&mut self) {
-        *self = Cache { next: self.next, ..Cache::new(self.bytes_max) };
+        *self = Cache {
+            next: self.next,
+            ..Cache::new(self.bytes_max)
+        };
     }
 
-    /// Lets a caller wait for the fetch that brings a block, if there is one. Returns the blocks of that fetch.
-    pub fn join(&mut self, object: ObjectId, block: BlockNo, waiter: impl FnOnce() -> W) -> Option<Extent> {
+    /// Lets a caller wait for the fetch that brings a block, if there is one. Returns the blocks of
+    /// that fetch.
+    pub fn join(
+        &mut self,
+        object: ObjectId,
+        block: BlockNo,
+        waiter: impl FnOnce() -> W,
+    ) -> Option<Extent> {
         let blocks = self.fetch_of(object, block)?;
-        self.fetches.get_mut(&(blocks.start, object))?.waiters.push(waiter());
+        self.fetches
+            .get_mut(&(blocks.start, object))?
+            .waiters
+            .push(waiter());
         Some(blocks)
     }
 
-    /// Begins a fetch of at most `RUN_MAX` blocks, for which `has` is false. The caller must read them, and call `fetched`.
+    /// Begins a fetch of at most `RUN_MAX` blocks, for which `has` is false. The caller must read
+    /// them, and call `fetched`.
     pub fn begin(&mut self, object: ObjectId, blocks: Extent) -> FetchId {
         self.drop_asleep(object);
         self.next += 1;
         let id = FetchId(self.next);
         self.end_fetch((blocks.start, object));
         self.fetching += blocks.len as usize;
-        self.fetches.insert((blocks.start, object), Fetch { id, len: blocks.len, waiters: Vec::new() });
+        self.fetches.insert(
+            (blocks.start, object),
+            Fetch {
+                id,
+                len: blocks.len,
+                waiters: Vec::new(),
+            },
+        );
         id
     }
 
-    /// Ends a fetch. Caches the blocks that it has read if they are still valid, and returns the callers that wait for them.
-    pub fn fetched(&mut self, object: ObjectId, start: BlockNo, id: FetchId, read: &[(Tag, Block)]) -> Vec<W> {
-        if self.fetches.get(&(start, object)).is_none_or(|f| f.id != id) {
+    /// Ends a fetch. Caches the blocks that it has read if they are still valid, and returns the
+    /// callers that wait for them.
+    pub fn fetched(
+        &mut self,
+        object: ObjectId,
+        start: BlockNo,
+        id: FetchId,
+        read: &[(Tag, Block)],
+    ) -> Vec<W> {
+        if self
+            .fetches
+            .get(&(start, object))
+            .is_none_or(|f| f.id != id)
+        {
             return Vec::new();
         }
         self.insert_all(object, start, read);
-        self.end_fetch((start, object)).map(|fetch| fetch.waiters).unwrap_or_default()
+        self.end_fetch((start, object))
+            .map(|fetch| fetch.waiters)
+            .unwrap_or_default()
     }
 
     /// Counts blocks of a run that have gone to a caller.
     pub fn delivered(&mut self, start: BlockNo, count: usize) {
-        let Some(unread) = self.data.peek_mut(&start).and_then(|entry| entry.unread.as_mut()) else { return };
+        let Some(unread) = self
+            .data
+            .peek_mut(&start)
+            .and_then(|entry| entry.unread.as_mut())
+        else {
+            return;
+        };
         *unread = unread.saturating_sub(count);
         if *unread == 0
             && let Some(run) = self.pop_data(start)
@@ -467,7 +662,12 @@ mod tests {
     use cluster::MirrorId;
     use proptest::prelude::*;
 
-    const DATA: Tag = Tag { kind: Kind::Data, owner: 1, offset: 0, birth: 1 };
+    const DATA: Tag = Tag {
+        kind: Kind::Data,
+        owner: 1,
+        offset: 0,
+        birth: 1,
+    };
 
     fn b(i: u32) -> BlockNo {
         BlockNo::new(MirrorId(1), i)
@@ -514,7 +714,10 @@ mod tests {
     #[test]
     fn file_data_wins_back_its_half() {
         let mut cache = with_tree(1 << 20, 5000);
-        assert!(cache.bytes() > (1 << 20) - WHOLE_BYTES, "structures use the room that file data leaves");
+        assert!(
+            cache.bytes() > (1 << 20) - WHOLE_BYTES,
+            "structures use the room that file data leaves"
+        );
         stream(&mut cache, 1000);
         assert_eq!(cache.data.len(), (1 << 19) / WHOLE_BYTES);
         assert!(cache.has(own(4999), b(4999)) && !cache.has(own(0), b(0)));
@@ -585,7 +788,12 @@ mod tests {
         let mut c: Cache<()> = Cache::new(16 * WHOLE_BYTES);
         let (o, p) = (ObjectId::Inode(1), ObjectId::Inode(2));
         for i in 0..20 {
-            c.insert(if i % 2 == 0 { o } else { p }, b(i), Kind::Data, &[i as u8; BLOCK_SIZE]);
+            c.insert(
+                if i % 2 == 0 { o } else { p },
+                b(i),
+                Kind::Data,
+                &[i as u8; BLOCK_SIZE],
+            );
         }
         assert_eq!(c.bytes(), 16 * WHOLE_BYTES);
         assert!(c.get(o, b(0)).is_none() && c.get(o, b(4)).is_some());
@@ -617,10 +825,16 @@ mod tests {
     #[test]
     fn fetches_are_shared_and_never_stale() {
         let (mut c, o) = (Cache::<u32>::new(1 << 20), own(1));
-        let two = |i| Extent { start: b(i), len: 2 };
+        let two = |i| Extent {
+            start: b(i),
+            len: 2,
+        };
         let read = |byte| vec![(DATA, Block::from(vec![byte; BLOCK_SIZE])); 2];
         let id = c.begin(o, two(0));
-        assert_eq!([0, 1, 2].map(|i| c.join(o, b(i), || i)), [Some(two(0)), Some(two(0)), None]);
+        assert_eq!(
+            [0, 1, 2].map(|i| c.join(o, b(i), || i)),
+            [Some(two(0)), Some(two(0)), None]
+        );
         assert_eq!(c.fetched(o, b(0), id, &read(1)), [0, 1]);
         assert!(c.get(o, b(1)).is_some());
         let id = c.begin(o, two(2));
@@ -632,7 +846,10 @@ mod tests {
         let again = c.begin(o, two(4));
         c.join(o, b(5), || 5);
         assert!(c.fetched(o, b(4), id, &read(1)).is_empty());
-        assert_eq!((c.fetched(o, b(4), again, &read(2)), c.fetching()), (vec![5], 0));
+        assert_eq!(
+            (c.fetched(o, b(4), again, &read(2)), c.fetching()),
+            (vec![5], 0)
+        );
     }
 
     #[test]
@@ -640,17 +857,32 @@ mod tests {
         let (mut cache, buffer) = (Cache::<()>::new(32 << 20), Bytes::from(vec![7; 1 << 20]));
         cache.insert_written(own(1), b(0), DATA, &buffer);
         assert!(cache.data.len() == 1 && !buffer.is_unique());
-        cache.written(Extent { start: b(9), len: 1 });
+        cache.written(Extent {
+            start: b(9),
+            len: 1,
+        });
         assert!(buffer.is_unique());
         assert!((0..256).all(|i| cache.get(own(1), b(i)).is_some() == (i != 9)));
     }
 
     #[test]
     fn streams_leave_once_they_are_read() {
-        let (mut cache, far) = (Cache::<()>::new(32 << 20), Tag { offset: 1 << 20, ..DATA });
+        let (mut cache, far) = (
+            Cache::<()>::new(32 << 20),
+            Tag {
+                offset: 1 << 20,
+                ..DATA
+            },
+        );
         cache.insert_written(own(1), b(0), far, &Bytes::from(vec![7; 1 << 20]));
         assert_eq!(cache.bytes(), 0);
-        let id = cache.begin(own(1), Extent { start: b(0), len: 32 });
+        let id = cache.begin(
+            own(1),
+            Extent {
+                start: b(0),
+                len: 32,
+            },
+        );
         cache.fetched(own(1), b(0), id, &vec![(far, sparse(1, 9)); 32]);
         cache.delivered(b(0), 8);
         assert!((8..32).all(|i| cache.get(own(1), b(i)).is_some()));
@@ -659,9 +891,21 @@ mod tests {
 
     #[test]
     fn small_and_repeated_reads_find_their_run() {
-        let (mut cache, far) = (Cache::<()>::new(32 << 20), Tag { offset: 1 << 20, ..DATA });
+        let (mut cache, far) = (
+            Cache::<()>::new(32 << 20),
+            Tag {
+                offset: 1 << 20,
+                ..DATA
+            },
+        );
         for stays in [false, true] {
-            let id = cache.begin(own(1), Extent { start: b(0), len: 32 });
+            let id = cache.begin(
+                own(1),
+                Extent {
+                    start: b(0),
+                    len: 32,
+                },
+            );
             cache.fetched(own(1), b(0), id, &vec![(far, sparse(1, 9)); 32]);
             assert!((0..=31 * 4).all(|i| cache.get(own(1), b(i / 4)).is_some()));
             assert_eq!(cache.has(own(1), b(0)), stays);

@@ -1,4 +1,5 @@
-//! The blocks that a node has in memory: cached, waiting for their write, or leased to be allocated.
+//! The blocks that a node has in memory: cached, waiting for their write, or leased to be
+//! allocated.
 
 pub mod allocator;
 pub mod cache;

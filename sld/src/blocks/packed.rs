@@ -26,15 +26,24 @@ impl Packed {
     pub(super) fn new(block: &[u8]) -> Packed {
         assert_eq!(block.len(), BLOCK_SIZE, "the cache holds whole blocks");
         let (all, _) = block.as_chunks::<PIECE>();
-        let present = all.iter().enumerate().fold(0, |bits, (i, piece)| bits | u64::from(*piece != [0; PIECE]) << i);
-        Packed { present, pieces: Vec::from_iter(places(present).map(|i| all[i])).into_flattened().into() }
+        let present = all.iter().enumerate().fold(0, |bits, (i, piece)| {
+            bits | u64::from(*piece != [0; PIECE]) << i
+        });
+        Packed {
+            present,
+            pieces: Vec::from_iter(places(present).map(|i| all[i]))
+                .into_flattened()
+                .into(),
+        }
     }
 
     /// The whole block.
     pub fn unpack(&self) -> Block {
         let mut block = vec![0; BLOCK_SIZE];
         let (all, _) = block.as_chunks_mut::<PIECE>();
-        places(self.present).zip(self.pieces.as_chunks().0).for_each(|(i, piece)| all[i] = *piece);
+        places(self.present)
+            .zip(self.pieces.as_chunks().0)
+            .for_each(|(i, piece)| all[i] = *piece);
         block.into()
     }
 
@@ -65,7 +74,10 @@ mod tests {
     fn no_block_grows() {
         for (byte, bytes) in [(0, 0), (1, BLOCK_SIZE)] {
             let packed = Packed::new(&[byte; BLOCK_SIZE]);
-            assert_eq!((packed.bytes(), &packed.unpack()[..]), (bytes, &[byte; BLOCK_SIZE][..]));
+            assert_eq!(
+                (packed.bytes(), &packed.unpack()[..]),
+                (bytes, &[byte; BLOCK_SIZE][..])
+            );
         }
     }
 }

@@ -1,9 +1,12 @@
-//! Paces the *recalls*: the notices that make all other nodes free their removed files. The callers of one node share them.
+//! Paces the *recalls*: the notices that make all other nodes free their removed files. The callers
+//! of one node share them.
 //!
 //! Invariants:
 //! - Only one recall runs at a time.
-//! - A caller relies only on a recall that has begun after its request, because a removal may have ended just before that.
-//! - Programs that keep meeting a full file system cause one recall in each `REST`. They seldom wait for a slow one.
+//! - A caller relies only on a recall that has begun after its request, because a removal may have
+//!   ended just before that.
+//! - Programs that keep meeting a full file system cause one recall in each `REST`. They seldom
+//!   wait for a slow one.
 //!
 //! Excludes: when a search asks for a recall (`search`), and the notice itself (the crate `node`).
 

@@ -1,4 +1,5 @@
-//! The order in which a node looks for space. This core decides `ENOSPC`, each wait, and the cause that the wait names.
+//! The order in which a node looks for space. This core decides `ENOSPC`, each wait, and the cause
+//! that the wait names.
 //!
 //! A *round* has these steps. The shell tries the node's own regions after each of them.
 //! 1. Regions that no node leases, and then the blocks that this node has just freed.
@@ -8,13 +9,16 @@
 //! 5. The files that other nodes have removed, but not freed yet. Another round follows.
 //!
 //! Invariants:
-//! - The search ends without space only if the fresh count shows no block that it has not proved unusable, the pool expects
-//!   no space, and the mirrors have stayed the same for the whole round. The other nodes have freed their removed files before
-//!   that round, unless the recalls rest (`recalls`).
-//! - The pool does not grow while a mirror is late, because the new mirrors would use the same disks.
+//! - The search ends without space only if the fresh count shows no block that it has not proved
+//!   unusable, the pool expects no space, and the mirrors have stayed the same for the whole round.
+//!   The other nodes have freed their removed files before that round, unless the recalls rest
+//!   (`recalls`).
+//! - The pool does not grow while a mirror is late, because the new mirrors would use the same
+//!   disks.
 //! - A wish takes no region from another node, and never waits for a change.
 //!
-//! Excludes: the work of the steps (`shell::search`), and the places of new mirrors (`cluster::planner`).
+//! Excludes: the work of the steps (`shell::search`), and the places of new mirrors
+//! (`cluster::planner`).
 
 use super::allocator::RegionId;
 use crate::calls::Cause;
@@ -57,7 +61,8 @@ pub enum Next {
     AwaitPromise,
     /// Wait until copies have vacated more space.
     AwaitPool,
-    /// Make the other nodes free their removed files, and wait a moment for that. The result is `Late` until all have done so.
+    /// Make the other nodes free their removed files, and wait a moment for that. The result is
+    /// `Late` until all have done so.
     AwaitFrees,
     /// Wait a moment.
     Pause,
@@ -75,16 +80,27 @@ pub enum Next {
     Count,
     /// Use the suspect mirrors from now on.
     EnterSuspects,
-    /// Give up for now, because other nodes may want what the operation holds. Only absent or suspect mirrors may have space.
+    /// Give up for now, because other nodes may want what the operation holds. Only absent or
+    /// suspect mirrors may have space.
     OutOfReach,
     /// Give up: there is no space for this goal.
     Full,
 }
 
 impl Next {
-    /// Whether the search has the lock when this step ends. The other steps can take long, and others may find space meanwhile.
+    /// Whether the search has the lock when this step ends. The other steps can take long, and
+    /// others may find space meanwhile.
     pub fn has_lock(self) -> bool {
-        matches!(self, Next::AwaitLock | Next::Lease | Next::Grow | Next::Share | Next::Steal | Next::Count | Next::EnterSuspects)
+        matches!(
+            self,
+            Next::AwaitLock
+                | Next::Lease
+                | Next::Grow
+                | Next::Share
+                | Next::Steal
+                | Next::Count
+                | Next::EnterSuspects
+        )
     }
 }
 
@@ -99,7 +115,8 @@ pub enum Found {
     Scraps(u64),
     /// The step has not asked for all regions.
     Unsure,
-    /// A mirror, the token of a region or another node's answer is late, in this step or since an earlier one.
+    /// A mirror, the token of a region or another node's answer is late, in this step or since an
+    /// earlier one.
     Late(Cause),
 }
 
@@ -137,36 +154,49 @@ pub struct Situation {
 pub struct Search {
     goal: Goal,
     last: Option<Next>,
-    /// The allocator's revision at the start of this round, and whether some mirrors were suspect then.
+    /// The allocator's revision at the start of this round, and whether some mirrors were suspect
+    /// then.
     began: (Revision, bool),
-    /// The pool's space when this round asked for mirrors. The round asks again only if there is more.
+    /// The pool's space when this round asked for mirrors. The round asks again only if there is
+    /// more.
     asked_at: u64,
     has_flushed: bool,
     has_grown: bool,
     has_recalled: bool,
     is_in_suspects: bool,
-    /// The last cause that has held up the search. It stays the cause during the next round, which only checks whether it is
-    /// gone.
+    /// The last cause that has held up the search. It stays the cause during the next round, which
+    /// only checks whether it is gone.
     obstacle: Option<Cause>,
-    /// The regions that this node has leased in vain, each with the number of free blocks that its mirror had reported.
+    /// The regions that this node has leased in vain, each with the number of free blocks that its
+    /// mirror had reported.
     spent: VecMap<RegionId, u32>,
 }
 
 impl Search {
     /// Begins a search.
     pub fn new(goal: Goal) -> Search {
-        Search { goal, ..Search::default() }
+        Search {
+            goal,
+            ..Search::default()
+        }
     }
 
-    /// Chooses the next step, because the node's own regions have no block. `found` is the result of the last step.
+    /// Chooses the next step, because the node's own regions have no block. `found` is the result
+    /// of the last step.
     pub fn next(&mut self, found: Found, now: Situation) -> Next {
         self.has_recalled |= (self.last, found) == (Some(Next::AwaitFrees), Found::Nothing);
-        let next = if self.goal == Goal::Wish { self.for_wish(found, now) } else { self.for_need(found, now) };
+        let next = if self.goal == Goal::Wish {
+            self.for_wish(found, now)
+        } else {
+            self.for_need(found, now)
+        };
         let expects_space = now.is_early || now.space_soon > now.free_space;
         self.obstacle = match found {
             _ if next == Next::AwaitPool => Some(Cause::Pool),
             Found::Late(cause) => Some(cause),
-            Found::Nothing => self.obstacle.filter(|cause| *cause != Cause::Pool || expects_space),
+            Found::Nothing => self
+                .obstacle
+                .filter(|cause| *cause != Cause::Pool || expects_space),
             Found::Something | Found::Scraps(_) | Found::Unsure => None,
         };
         match next {
@@ -186,15 +216,24 @@ impl Search {
             _ if now.is_withholding => Next::AwaitPromise,
             (None, _) => Next::AwaitLock,
             (Some(Next::Count), _) if now.has_away => Next::OutOfReach,
-            (Some(Next::Count), Found::Nothing) if !can_grow && !self.is_outdated(now) => self.last_resort(now),
+            (Some(Next::Count), Found::Nothing) if !can_grow && !self.is_outdated(now) => {
+                self.last_resort(now)
+            }
             (Some(Next::Count), _) => Next::Pause,
-            (Some(Next::AwaitLock | Next::Share | Next::EnterSuspects), _) | (_, Found::Something) => Next::Lease,
-            (Some(Next::Lease | Next::Steal), Found::Nothing) if now.has_leaving && !self.has_flushed => Next::FlushFrees,
+            (Some(Next::AwaitLock | Next::Share | Next::EnterSuspects), _)
+            | (_, Found::Something) => Next::Lease,
+            (Some(Next::Lease | Next::Steal), Found::Nothing)
+                if now.has_leaving && !self.has_flushed =>
+            {
+                Next::FlushFrees
+            }
             (Some(Next::Lease | Next::Steal), Found::Nothing) if can_grow => self.grow(now),
             (Some(Next::Lease | Next::Grow), _) if now.has_other_use => Next::Share,
             (Some(Next::Lease | Next::Grow), _) => Next::Steal,
             // The holder may be unable to flush into a mirror that is away.
-            (_, Found::Unsure | Found::Late(Cause::Token(_))) if now.has_away && can_grow => self.grow(now),
+            (_, Found::Unsure | Found::Late(Cause::Token(_))) if now.has_away && can_grow => {
+                self.grow(now)
+            }
             (_, Found::Unsure | Found::Late(_)) if !now.has_away => Next::Pause,
             _ => Next::Count,
         }
@@ -228,12 +267,17 @@ impl Search {
             _ if now.is_cut_off || now.has_away || now.has_suspects => Next::Full,
             (None, _) => Next::AwaitLock,
             (Some(Next::AwaitLock), _) | (Some(Next::Grow), Found::Something) => Next::Lease,
-            (_, Found::Scraps(free)) if may_grow && free < SPARE_MAX.min(now.free_space / SPARE_SHARE) => Next::Grow,
+            (_, Found::Scraps(free))
+                if may_grow && free < SPARE_MAX.min(now.free_space / SPARE_SHARE) =>
+            {
+                Next::Grow
+            }
             _ => Next::Full,
         }
     }
 
-    /// Whether this round may have missed mirrors: new ones, repaired ones, or those of a promise, which ends with its revision.
+    /// Whether this round may have missed mirrors: new ones, repaired ones, or those of a promise,
+    /// which ends with its revision.
     fn is_outdated(&self, now: Situation) -> bool {
         self.began != (now.revision.max(now.entered), now.has_suspects)
     }
@@ -259,7 +303,8 @@ impl Search {
         self.is_in_suspects
     }
 
-    /// Records that the lease of a region has brought no usable block, although its mirror reports this many free ones.
+    /// Records that the lease of a region has brought no usable block, although its mirror reports
+    /// this many free ones.
     pub fn note_spent(&mut self, region: RegionId, free: u32) {
         self.spent.insert(region, free);
     }
@@ -283,25 +328,59 @@ mod tests {
     }
 
     fn with_space() -> Situation {
-        Situation { free_space: 800, space_soon: 800, ..Situation::default() }
+        Situation {
+            free_space: 800,
+            space_soon: 800,
+            ..Situation::default()
+        }
     }
 
     #[test]
     fn a_fresh_count_precedes_the_end() {
-        let steps = steps(Found::Nothing, Situation { has_leaving: true, ..with_space() }, 9);
-        assert_eq!(steps, [AwaitLock, Lease, FlushFrees, AwaitLock, Lease, Grow, Steal, Count, Full]);
+        let steps = steps(
+            Found::Nothing,
+            Situation {
+                has_leaving: true,
+                ..with_space()
+            },
+            9,
+        );
+        assert_eq!(
+            steps,
+            [
+                AwaitLock, Lease, FlushFrees, AwaitLock, Lease, Grow, Steal, Count, Full
+            ]
+        );
     }
 
     #[test]
     fn a_whole_round_follows_the_recall() {
-        let steps = steps(Found::Nothing, Situation { may_recall: true, ..Situation::default() }, 10);
-        assert_eq!(steps, [AwaitLock, Lease, Steal, Count, AwaitFrees, AwaitLock, Lease, Steal, Count, Full]);
+        let steps = steps(
+            Found::Nothing,
+            Situation {
+                may_recall: true,
+                ..Situation::default()
+            },
+            10,
+        );
+        assert_eq!(
+            steps,
+            [
+                AwaitLock, Lease, Steal, Count, AwaitFrees, AwaitLock, Lease, Steal, Count, Full
+            ]
+        );
     }
 
     #[test]
     fn an_absent_mirror_stops_no_growth() {
-        let now = Situation { has_away: true, ..with_space() };
-        assert_eq!(steps(Found::Nothing, now, 6), [AwaitLock, Lease, Grow, Steal, Count, OutOfReach]);
+        let now = Situation {
+            has_away: true,
+            ..with_space()
+        };
+        assert_eq!(
+            steps(Found::Nothing, now, 6),
+            [AwaitLock, Lease, Grow, Steal, Count, OutOfReach]
+        );
         let stuck = Found::Late(Cause::Token(crate::ObjectId::Region(1, 0)));
         assert_eq!(steps(stuck, now, 4), [AwaitLock, Lease, Steal, Grow]);
     }
@@ -309,7 +388,10 @@ mod tests {
     #[test]
     fn silence_never_means_full() {
         for found in [Found::Unsure, Found::Late(Cause::Mirror(MirrorId(1)))] {
-            assert_eq!(steps(found, with_space(), 6), [AwaitLock, Lease, Steal, Pause, AwaitLock, Lease]);
+            assert_eq!(
+                steps(found, with_space(), 6),
+                [AwaitLock, Lease, Steal, Pause, AwaitLock, Lease]
+            );
         }
     }
 
@@ -318,11 +400,30 @@ mod tests {
         let steps = |free, now| {
             let mut search = Search::new(Goal::Wish);
             let scraps = Found::Scraps(free);
-            [Found::Nothing, Found::Nothing, scraps, Found::Something, scraps].map(|found| search.next(found, now))
+            [
+                Found::Nothing,
+                Found::Nothing,
+                scraps,
+                Found::Something,
+                scraps,
+            ]
+            .map(|found| search.next(found, now))
         };
-        assert_eq!(steps(99, with_space()), [AwaitLock, Lease, Grow, Lease, Full]);
+        assert_eq!(
+            steps(99, with_space()),
+            [AwaitLock, Lease, Grow, Lease, Full]
+        );
         assert_eq!(steps(100, with_space())[2], Full);
-        assert_eq!(steps(99, Situation { is_early: true, ..with_space() })[2], Full);
+        assert_eq!(
+            steps(
+                99,
+                Situation {
+                    is_early: true,
+                    ..with_space()
+                }
+            )[2],
+            Full
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Holds groups back until the disks have confirmed the owners of the blocks that the groups overwrite or free.
+//! Holds groups back until the disks have confirmed the owners of the blocks that the groups
+//! overwrite or free.
 //!
 //! Invariants:
 //! - The groups of a mirror leave in the order in which they came.
@@ -23,17 +24,29 @@ pub struct Vetting {
 impl Vetting {
     /// Queues a group. If it has claims, the caller must pass the disks' answer to `answered`.
     pub fn push(&mut self, submission: Submission) {
-        self.queues.entry(submission.mirror).or_default().push_back(submission);
+        self.queues
+            .entry(submission.mirror)
+            .or_default()
+            .push_back(submission);
     }
 
     /// Lets a group leave without the blocks at these indexes.
     pub fn answered(&mut self, mirror: MirrorId, ticket: Ticket, refused: &BTreeSet<u32>) {
-        let Some(queue) = self.queues.get_mut(&mirror) else { return };
-        let Ok(at) = queue.binary_search_by_key(&ticket, |held| held.ticket) else { return };
+        let Some(queue) = self.queues.get_mut(&mirror) else {
+            return;
+        };
+        let Ok(at) = queue.binary_search_by_key(&ticket, |held| held.ticket) else {
+            return;
+        };
         let held = &mut queue[at];
         held.claims.clear();
         if !refused.is_empty() {
-            held.group.writes = held.group.writes.iter().filter_map(|write| without(write, refused)).collect();
+            held.group.writes = held
+                .group
+                .writes
+                .iter()
+                .filter_map(|write| without(write, refused))
+                .collect();
         }
     }
 
@@ -41,7 +54,14 @@ impl Vetting {
     pub fn take_ready(&mut self) -> Vec<Submission> {
         let mut ready = Vec::new();
         self.queues.retain(|_, queue| {
-            ready.extend(queue.drain(..queue.iter().take_while(|held| held.claims.is_empty()).count()));
+            ready.extend(
+                queue.drain(
+                    ..queue
+                        .iter()
+                        .take_while(|held| held.claims.is_empty())
+                        .count(),
+                ),
+            );
             !queue.is_empty()
         });
         ready.sort_by_key(|submission| submission.ticket);
@@ -49,13 +69,18 @@ impl Vetting {
     }
 }
 
-/// The part of a write before its first refused block. Further parts could make the group too large.
+/// The part of a write before its first refused block. Further parts could make the group too
+/// large.
 fn without(write: &BlockWrite, refused: &BTreeSet<u32>) -> Option<BlockWrite> {
     let len = kept(write.block, write.len, refused);
     (len > 0).then(|| write.part(0..len))
 }
 
-/// The number of blocks that a write keeps. The collector frees the rest of a run that a refusal has cut short.
+/// The number of blocks that a write keeps. The collector frees the rest of a run that a refusal
+/// has cut short.
 pub(super) fn kept(start: BlockNo, len: u32, refused: &BTreeSet<u32>) -> u32 {
-    refused.range(start.index..start.index.saturating_add(len)).next().map_or(len, |first| first - start.index)
+    refused
+        .range(start.index..start.index.saturating_add(len))
+        .next()
+        .map_or(len, |first| first - start.index)
 }

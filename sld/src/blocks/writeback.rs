@@ -1,24 +1,30 @@
-//! Ordered write-behind: versions of blocks that are not durable yet, and the order in which they are written.
+//! Ordered write-behind: versions of blocks that are not durable yet, and the order in which they
+//! are written.
 //!
-//! Every version has a *level*. It is at least the level of each version that it comes after, and higher if that version
-//! is in another mirror. All dirty versions of one mirror and level fit into one group, and groups are atomic.
+//! Every version has a *level*. It is at least the level of each version that it comes after, and
+//! higher if that version is in another mirror. All dirty versions of one mirror and level fit into
+//! one group, and groups are atomic.
 //!
-//! If contents of several operations merge into one version of a block, their edges may form a cycle. Such a cycle lies
-//! within one mirror and level, so it is written as one group. New contents merge into a block's newest version if they
-//! need no higher level than it has.
+//! If contents of several operations merge into one version of a block, their edges may form a
+//! cycle. Such a cycle lies within one mirror and level, so it is written as one group. New
+//! contents merge into a block's newest version if they need no higher level than it has.
 //!
-//! A mirror writes its levels in order. Versions that must wait for an unreachable mirror get levels above all others, so
-//! that only they wait. Now and then, versions also pass those that wait for a slow mirror (`overtake`).
+//! A mirror writes its levels in order. Versions that must wait for an unreachable mirror get
+//! levels above all others, so that only they wait. Now and then, versions also pass those that
+//! wait for a slow mirror (`overtake`).
 //!
 //! Invariants:
-//! - A version is submitted only when each version that it comes after is durable. In the same mirror, it is enough if the
-//!   other version was submitted before, or in the same group. A mirror's groups become durable in the order of submission.
+//! - A version is submitted only when each version that it comes after is durable. In the same
+//!   mirror, it is enough if the other version was submitted before, or in the same group. A
+//!   mirror's groups become durable in the order of submission.
 //! - A version in flight never changes. The versions of a block are written in order.
 //! - Fresh data comes after nothing, and is written before everything that comes after it.
 //! - If a version is wanted, everything that it comes after is wanted as well.
-//! - A version with a claim is visible only to its own object, and has no effect if the disks refuse it (`owners`).
-//! - A durably freed inode's block comes back only when nothing of the inode is dirty, because its token ends then. Otherwise
-//!   a collector would take the blocks that wait for their free for leaks, and free them a second time.
+//! - A version with a claim is visible only to its own object, and has no effect if the disks
+//!   refuse it (`owners`).
+//! - A durably freed inode's block comes back only when nothing of the inode is dirty, because its
+//!   token ends then. Otherwise a collector would take the blocks that wait for their free for
+//!   leaks, and free them a second time.
 //!
 //! Bounds: the callers of `commit` limit `dirty_bytes` (`Disk::admit`).
 //!
@@ -44,11 +50,14 @@ use ties::Ties;
 
 /// Maximum number of data blocks that a merge puts before the versions of other objects.
 const MERGED_DATA_MAX: usize = 64;
-/// Number of bytes that a freed block or a block of a run counts as, so that these are limited as well.
+/// Number of bytes that a freed block or a block of a run counts as, so that these are limited as
+/// well.
 const FREE_BYTES: usize = 128;
-/// Number of bytes that a reserved block counts as. Everything that must come after the block waits until it is durable.
+/// Number of bytes that a reserved block counts as. Everything that must come after the block waits
+/// until it is durable.
 const RESERVED_BYTES: usize = 1024;
-/// The lowest level of versions that wait for an unreachable mirror. All other levels are below it, so that nothing else waits.
+/// The lowest level of versions that wait for an unreachable mirror. All other levels are below it,
+/// so that nothing else waits.
 const FAR: u64 = 1 << 40;
 
 /// Identifies a version. Later versions have higher numbers.
@@ -80,7 +89,8 @@ struct Version {
     dependents: BTreeSet<VersionId>,
     wanted: bool,
     ticket: Option<Ticket>,
-    /// Whether this is the block's first version since it was allocated here. Then nothing of the block is on the disk.
+    /// Whether this is the block's first version since it was allocated here. Then nothing of the
+    /// block is on the disk.
     first: bool,
     /// Whether the disks must confirm that the blocks belong to the object.
     has_claim: bool,
@@ -90,9 +100,21 @@ struct Version {
 
 impl std::fmt::Debug for Version {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let what = if self.content == Content::Free { "free" } else { "data" };
-        write!(f, "{} {what} level {} {:?}", self.block, self.level, self.class)?;
-        write!(f, " after {:?} {:?} wanted {} in {:?}", self.deps, self.data_of, self.wanted, self.ticket)
+        let what = if self.content == Content::Free {
+            "free"
+        } else {
+            "data"
+        };
+        write!(
+            f,
+            "{} {what} level {} {:?}",
+            self.block, self.level, self.class
+        )?;
+        write!(
+            f,
+            " after {:?} {:?} wanted {} in {:?}",
+            self.deps, self.data_of, self.wanted, self.ticket
+        )
     }
 }
 
@@ -106,11 +128,18 @@ impl Version {
     }
 
     fn extent(&self) -> Extent {
-        Extent { start: self.block, len: self.len }
+        Extent {
+            start: self.block,
+            len: self.len,
+        }
     }
 
     fn weight(&self) -> usize {
-        if self.has_contents() { self.len as usize } else { WriteGroup::weight_of(self.len) }
+        if self.has_contents() {
+            self.len as usize
+        } else {
+            WriteGroup::weight_of(self.len)
+        }
     }
 
     fn has_contents(&self) -> bool {
@@ -118,11 +147,19 @@ impl Version {
     }
 
     fn content_of(&self, block: BlockNo) -> Content {
-        if self.len == 1 { self.content.clone() } else { self.content.part(block.index - self.block.index, 1) }
+        if self.len == 1 {
+            self.content.clone()
+        } else {
+            self.content.part(block.index - self.block.index, 1)
+        }
     }
 
     fn frees(&self) -> usize {
-        if self.content == Content::Free { self.len as usize } else { 0 }
+        if self.content == Content::Free {
+            self.len as usize
+        } else {
+            0
+        }
     }
 
     fn key(&self) -> (MirrorId, u64) {
@@ -171,13 +208,15 @@ pub struct Submission {
 /// Effects of versions that have become durable, or were dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
-    /// Newest contents that are durable now. They go to the cache. Each is a block, or a run with its first block and tag.
+    /// Newest contents that are durable now. They go to the cache. Each is a block, or a run with
+    /// its first block and tag.
     pub clean: Vec<(BlockNo, ObjectId, Tag, Block)>,
     /// Blocks of which a version has become durable.
     pub durable: Vec<BlockNo>,
     /// Blocks that are free and may be allocated again, each with the object that owned it.
     pub freed: Vec<(BlockNo, ObjectId)>,
-    /// Objects whose last essential version has settled. A commit may have given them a new one since.
+    /// Objects whose last essential version has settled. A commit may have given them a new one
+    /// since.
     pub saved: Vec<ObjectId>,
     /// Blocks whose contents the disks have refused, each with the object that wrote them.
     pub lost: Vec<(BlockNo, ObjectId)>,
@@ -228,12 +267,14 @@ pub struct WriteBack {
     /// Fresh data that is wanted and not submitted.
     fresh: BTreeMap<BlockNo, VersionId>,
     tickets: BTreeMap<Ticket, Vec<VersionId>>,
-    /// Groups that are acknowledged but not settled, because an earlier group of the same mirror is still in flight.
+    /// Groups that are acknowledged but not settled, because an earlier group of the same mirror is
+    /// still in flight.
     acked_early: VecSet<Ticket>,
     /// The counters of the groups that have left this node, as far as the mirrors have told them.
     counters: BTreeMap<Ticket, u64>,
     ties: Ties,
-    /// The number of blocks that remain of each version that the disks have refused in part or whole.
+    /// The number of blocks that remain of each version that the disks have refused in part or
+    /// whole.
     refused: BTreeMap<VersionId, u32>,
     flushes: VecMap<FlushId, usize>,
     next: u64,
@@ -252,7 +293,10 @@ pub struct WriteBack {
 impl WriteBack {
     /// Creates a write-behind with one rule disabled, for tests.
     pub fn planted(planted: Planted) -> Self {
-        WriteBack { planted, ..WriteBack::default() }
+        WriteBack {
+            planted,
+            ..WriteBack::default()
+        }
     }
 
     fn id(&mut self) -> u64 {
@@ -282,23 +326,38 @@ impl WriteBack {
 
     /// A block's newest contents, if they are not durable yet.
     pub fn newest(&self, block: BlockNo) -> Option<Content> {
-        let own = self.chains.get(&block).and_then(|chain| chain.back().copied());
-        self.versions.get(&own.or_else(|| self.runs.over(block, 1).max())?).map(|v| v.content_of(block))
+        let own = self
+            .chains
+            .get(&block)
+            .and_then(|chain| chain.back().copied());
+        self.versions
+            .get(&own.or_else(|| self.runs.over(block, 1).max())?)
+            .map(|v| v.content_of(block))
     }
 
-    /// The level of an object's newest version. Its flush takes up to one round trip more than that.
+    /// The level of an object's newest version. Its flush takes up to one round trip more than
+    /// that.
     pub fn depth_of(&self, object: ObjectId) -> u64 {
-        self.objects.get(&object).and_then(|o| self.versions.get(o.all.last()?)).map_or(0, |v| v.level)
+        self.objects
+            .get(&object)
+            .and_then(|o| self.versions.get(o.all.last()?))
+            .map_or(0, |v| v.level)
     }
 
     /// Whether any of these blocks has a version.
     pub fn touches(&self, blocks: Extent) -> bool {
-        self.chains.range(blocks.start..blocks.end()).next().is_some()
+        self.chains
+            .range(blocks.start..blocks.end())
+            .next()
+            .is_some()
             || self.runs.over(blocks.start, blocks.len).next().is_some()
     }
 
     fn has(&self, block: BlockNo) -> bool {
-        self.touches(Extent { start: block, len: 1 })
+        self.touches(Extent {
+            start: block,
+            len: 1,
+        })
     }
 
     /// Number of an object's bytes that are not durable yet.
@@ -312,8 +371,17 @@ impl WriteBack {
     }
 
     fn essentials(&self, object: ObjectId) -> impl Iterator<Item = VersionId> {
-        let all = self.objects.get(&object).into_iter().flat_map(|o| &o.all).copied();
-        all.filter(|id| self.versions.get(id).is_some_and(|v| v.class.is_essential()))
+        let all = self
+            .objects
+            .get(&object)
+            .into_iter()
+            .flat_map(|o| &o.all)
+            .copied();
+        all.filter(|id| {
+            self.versions
+                .get(id)
+                .is_some_and(|v| v.class.is_essential())
+        })
     }
 
     /// Whether some data of an object is not durable yet.
@@ -333,24 +401,38 @@ impl WriteBack {
 
     /// Objects with essential versions that are not durable yet.
     pub fn dirty_objects(&self) -> Vec<ObjectId> {
-        let dirty = self.objects.iter().filter(|(_, o)| o.essentials > 0).map(|(object, _)| *object);
+        let dirty = self
+            .objects
+            .iter()
+            .filter(|(_, o)| o.essentials > 0)
+            .map(|(object, _)| *object);
         // The simulator needs the same order in each run.
         dirty.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Mirrors with writes that are not durable yet.
     pub fn dirty_mirrors(&self) -> VecSet<MirrorId> {
-        self.versions.values().map(|version| version.block.mirror).collect()
+        self.versions
+            .values()
+            .map(|version| version.block.mirror)
+            .collect()
     }
 
-    /// Applies an operation in memory, and records the order in which its writes must become durable (their `after` edges).
-    /// `first` says whether a block was never written since it was allocated here.
-    /// Returns the versions that this call settles: those of blocks that were freed before they were written.
-    pub fn commit(&mut self, now: Instant, operation: Operation, first: impl Fn(BlockNo) -> bool) -> Settled {
+    /// Applies an operation in memory, and records the order in which its writes must become
+    /// durable (their `after` edges). `first` says whether a block was never written since it was
+    /// allocated here. Returns the versions that this call settles: those of blocks that were freed
+    /// before they were written.
+    pub fn commit(
+        &mut self,
+        now: Instant,
+        operation: Operation,
+        first: impl Fn(BlockNo) -> bool,
+    ) -> Settled {
         self.commit_vouched(now, operation, first, &[])
     }
 
-    /// Like `commit`. The caller knows that the disks give the blocks in `vouched` to their writers, so they need no claim.
+    /// Like `commit`. The caller knows that the disks give the blocks in `vouched` to their
+    /// writers, so they need no claim.
     pub fn commit_vouched(
         &mut self,
         now: Instant,
@@ -365,10 +447,19 @@ impl WriteBack {
             let (mut deps, mut data_of) = (BTreeSet::new(), Vec::new());
             for after in &w.after {
                 match after {
-                    After::Write(i) => deps.extend(made.get(i.0).into_iter().flatten().filter(|d| self.versions.contains_key(d))),
+                    After::Write(i) => deps.extend(
+                        made.get(i.0)
+                            .into_iter()
+                            .flatten()
+                            .filter(|d| self.versions.contains_key(d)),
+                    ),
                     After::Block(b) => {
                         let chain = self.chains.get(b);
-                        deps.extend(chain.and_then(|c| c.iter().rev().find(|v| **v < start)).copied());
+                        deps.extend(
+                            chain
+                                .and_then(|c| c.iter().rev().find(|v| **v < start))
+                                .copied(),
+                        );
                         deps.extend(self.runs.over(*b, 1).filter(|run| *run < start));
                     }
                     After::DataOf(o) => {
@@ -378,14 +469,33 @@ impl WriteBack {
                     }
                 }
             }
-            let (mut ids, mut rest) = (SmallVec::new(), Extent { start: w.block, len: w.len });
-            tie(&mut tied, data_of.iter().map(|(object, _)| *object).chain([w.object]));
-            tie(&mut tied, deps.iter().filter_map(|id| self.versions.get(id)).map(|v| v.object));
+            let (mut ids, mut rest) = (
+                SmallVec::new(),
+                Extent {
+                    start: w.block,
+                    len: w.len,
+                },
+            );
+            tie(
+                &mut tied,
+                data_of.iter().map(|(object, _)| *object).chain([w.object]),
+            );
+            tie(
+                &mut tied,
+                deps.iter()
+                    .filter_map(|id| self.versions.get(id))
+                    .map(|v| v.object),
+            );
             while rest.len > 0 {
                 let piece = self.equally_new(self.next_piece(rest, &w.content), &first);
-                rest = Extent { start: piece.end(), len: rest.len - piece.len };
+                rest = Extent {
+                    start: piece.end(),
+                    len: rest.len - piece.len,
+                };
                 let Extent { start: block, len } = piece;
-                if w.content == Content::Free && self.cancel((piece, w.object), &deps, &data_of, &mut settled) {
+                if w.content == Content::Free
+                    && self.cancel((piece, w.object), &deps, &data_of, &mut settled)
+                {
                     continue;
                 }
                 let id = self.put(
@@ -425,7 +535,10 @@ impl WriteBack {
             }
         }
         for (object, project) in operation.tenanted {
-            self.objects.get_mut(&object).into_iter().for_each(|own| own.tenancy = Some(project));
+            self.objects
+                .get_mut(&object)
+                .into_iter()
+                .for_each(|own| own.tenancy = Some(project));
         }
         if tied.len() > 1 {
             tied.retain(|object| self.objects.contains_key(object));
@@ -437,21 +550,36 @@ impl WriteBack {
     /// The level that `v` needs because of the versions that it comes after.
     fn needed(&self, v: &Version) -> u64 {
         let above = |mirror: MirrorId, level: u64| {
-            let level = if self.away.contains(&mirror) { level.max(FAR) } else { level };
+            let level = if self.away.contains(&mirror) {
+                level.max(FAR)
+            } else {
+                level
+            };
             level + u64::from(mirror != v.block.mirror)
         };
-        let deps = v.deps.iter().filter_map(|d| self.versions.get(d)).map(|d| above(d.block.mirror, d.level));
+        let deps = v
+            .deps
+            .iter()
+            .filter_map(|d| self.versions.get(d))
+            .map(|d| above(d.block.mirror, d.level));
         let data = v.data_of.iter().filter_map(|(o, _)| self.objects.get(o));
-        let data = data.flat_map(|o| o.data_level.iter()).map(|(m, l)| above(*m, *l));
+        let data = data
+            .flat_map(|o| o.data_level.iter())
+            .map(|(m, l)| above(*m, *l));
         deps.chain(data).max().unwrap_or(0)
     }
 
     fn put(&mut self, tied: &mut Tied, mut v: Version) -> VersionId {
         let newest = self.chains.get(&v.block).and_then(|c| c.back().copied());
-        // The mirror's order already enforces edges to versions that were submitted to the same mirror before.
+        // The mirror's order already enforces edges to versions that were submitted to the same
+        // mirror before.
         let mirror = v.block.mirror;
         v.deps.retain(|d| {
-            Some(*d) != newest && self.versions.get(d).is_some_and(|d| d.ticket.is_none() || d.block.mirror != mirror)
+            Some(*d) != newest
+                && self
+                    .versions
+                    .get(d)
+                    .is_some_and(|d| d.ticket.is_none() || d.block.mirror != mirror)
         });
         let needed = self.needed(&v);
         if let Some(id) = newest
@@ -461,20 +589,38 @@ impl WriteBack {
             return id;
         }
         // A block's versions are in order, whatever their objects.
-        let earlier = self.runs.over(v.block, v.len).chain(newest).filter_map(|id| self.versions.get(&id));
+        let earlier = self
+            .runs
+            .over(v.block, v.len)
+            .chain(newest)
+            .filter_map(|id| self.versions.get(&id));
         tie(tied, earlier.map(|w| w.object));
-        let level_of = |id: VersionId| self.versions.get(&id).filter(|w| w.ticket.is_none()).map(|w| w.level);
-        let runs: Vec<VersionId> = self.runs.over(v.block, v.len).filter(|run| level_of(*run).is_some()).collect();
+        let level_of = |id: VersionId| {
+            self.versions
+                .get(&id)
+                .filter(|w| w.ticket.is_none())
+                .map(|w| w.level)
+        };
+        let runs: Vec<VersionId> = self
+            .runs
+            .over(v.block, v.len)
+            .filter(|run| level_of(*run).is_some())
+            .collect();
         v.deps.extend(&runs);
         let below = runs.into_iter().chain(newest).filter_map(level_of).max();
         let is_reservation = v.len > 1 && !v.has_contents();
-        if v.class == WriteClass::FreshData && (newest.is_some() || is_reservation || !v.deps.is_empty() || !v.data_of.is_empty())
+        if v.class == WriteClass::FreshData
+            && (newest.is_some() || is_reservation || !v.deps.is_empty() || !v.data_of.is_empty())
         {
             v.class = WriteClass::OverwrittenData;
         }
         v.level = needed.max(below.map_or(0, |level| level + 1));
         if v.class != WriteClass::FreshData {
-            while self.batches.get(&(mirror, v.level)).is_some_and(|n| n + v.weight() > WriteGroup::BLOCKS_MAX) {
+            while self
+                .batches
+                .get(&(mirror, v.level))
+                .is_some_and(|n| n + v.weight() > WriteGroup::BLOCKS_MAX)
+            {
                 v.level += 1;
             }
             *self.batches.entry((mirror, v.level)).or_default() += v.weight();
@@ -503,7 +649,12 @@ impl WriteBack {
         id
     }
 
-    fn edges(&mut self, id: VersionId, deps: &BTreeSet<VersionId>, data_of: &[(ObjectId, VersionId)]) {
+    fn edges(
+        &mut self,
+        id: VersionId,
+        deps: &BTreeSet<VersionId>,
+        data_of: &[(ObjectId, VersionId)],
+    ) {
         for d in deps {
             if let Some(d) = self.versions.get_mut(d) {
                 d.dependents.insert(id);
@@ -515,28 +666,49 @@ impl WriteBack {
     }
 
     fn merges(&self, id: VersionId, v: &Version, needed: u64) -> bool {
-        let Some(w) = self.versions.get(&id) else { return false };
+        let Some(w) = self.versions.get(&id) else {
+            return false;
+        };
         if w.ticket.is_some() || w.object != v.object {
             return false;
         }
         // A group of fresh data comes after nothing, and contains only data.
-        if w.class == WriteClass::FreshData && (!v.deps.is_empty() || !v.data_of.is_empty() || !v.is_data()) {
+        if w.class == WriteClass::FreshData
+            && (!v.deps.is_empty() || !v.data_of.is_empty() || !v.is_data())
+        {
             return false;
         }
         if w.is_data() != v.is_data() {
             return false;
         }
-        // A new inode's name comes after its first version. The fsync of a neighbour writes that name, and must not wait for
-        // this file's data.
-        let is_large = |object| self.objects.get(object).is_some_and(|o| o.data_unwanted > MERGED_DATA_MAX);
-        let is_foreign = |id| self.versions.get(id).is_some_and(|other| other.object != w.object);
-        if w.first && v.data_of.iter().any(|(object, _)| is_large(object)) && w.dependents.iter().any(is_foreign) {
+        // A new inode's name comes after its first version. The fsync of a neighbour writes that
+        // name, and must not wait for this file's data.
+        let is_large = |object| {
+            self.objects
+                .get(object)
+                .is_some_and(|o| o.data_unwanted > MERGED_DATA_MAX)
+        };
+        let is_foreign = |id| {
+            self.versions
+                .get(id)
+                .is_some_and(|other| other.object != w.object)
+        };
+        if w.first
+            && v.data_of.iter().any(|(object, _)| is_large(object))
+            && w.dependents.iter().any(is_foreign)
+        {
             return false;
         }
         // A merge must not prolong a flush that has already begun.
         let all_wanted = || {
-            v.deps.iter().filter_map(|d| self.versions.get(d)).all(|d| d.wanted)
-                && v.data_of.iter().filter_map(|(o, _)| self.objects.get(o)).all(|o| o.data_unwanted == 0)
+            v.deps
+                .iter()
+                .filter_map(|d| self.versions.get(d))
+                .all(|d| d.wanted)
+                && v.data_of
+                    .iter()
+                    .filter_map(|(o, _)| self.objects.get(o))
+                    .all(|o| o.data_unwanted == 0)
         };
         if w.wanted && !all_wanted() {
             return false;
@@ -547,7 +719,9 @@ impl WriteBack {
     fn merge(&mut self, id: VersionId, mut v: Version) {
         v.deps.remove(&id);
         self.edges(id, &v.deps, &v.data_of);
-        let Some(w) = self.versions.get_mut(&id) else { return };
+        let Some(w) = self.versions.get_mut(&id) else {
+            return;
+        };
         let before = w.bytes();
         self.frees += v.frees();
         self.frees -= w.frees();
@@ -573,9 +747,10 @@ impl WriteBack {
         }
     }
 
-    /// Drops the versions of a block or run that is freed before it was ever written. Then neither the contents nor the free need to
-    /// be written. This is safe only if the free comes after every version that comes after the contents, because those
-    /// versions no longer refer to the block. Otherwise returns false.
+    /// Drops the versions of a block or run that is freed before it was ever written. Then neither
+    /// the contents nor the free need to be written. This is safe only if the free comes after
+    /// every version that comes after the contents, because those versions no longer refer to the
+    /// block. Otherwise returns false.
     fn cancel(
         &mut self,
         (blocks, object): (Extent, ObjectId),
@@ -590,15 +765,25 @@ impl WriteBack {
         if chain.is_empty() {
             return false;
         }
-        let newest =
-            |u: &VersionId| self.versions.get(u).is_some_and(|u_| self.chains.get(&u_.block).and_then(VecDeque::back) == Some(u));
+        let newest = |u: &VersionId| {
+            self.versions
+                .get(u)
+                .is_some_and(|u_| self.chains.get(&u_.block).and_then(VecDeque::back) == Some(u))
+        };
         let fine = |u: &VersionId| chain.contains(u) || (deps.contains(u) && newest(u));
         for (i, id) in chain.iter().enumerate() {
-            let Some(c) = self.versions.get(id) else { return false };
+            let Some(c) = self.versions.get(id) else {
+                return false;
+            };
             if c.ticket.is_some() || (i == 0 && !c.first) || c.object != object {
                 return false;
             }
-            if !c.dependents.iter().copied().chain(self.data_waiters(*id, c)).all(|u| fine(&u))
+            if !c
+                .dependents
+                .iter()
+                .copied()
+                .chain(self.data_waiters(*id, c))
+                .all(|u| fine(&u))
                 && self.planted != Planted::CancelAlways
             {
                 return false;
@@ -608,20 +793,28 @@ impl WriteBack {
         if !data_of.is_empty() {
             return false;
         }
-        // A version that came after a dropped one inherits its dependencies. It must come after everything that the dropped
-        // version, and the block's versions before that, came after.
+        // A version that came after a dropped one inherits its dependencies. It must come after
+        // everything that the dropped version, and the block's versions before that, came after.
         let mut inherited: BTreeSet<VersionId> = BTreeSet::new();
         let mut inherited_data: Vec<(ObjectId, VersionId)> = Vec::new();
         for id in &chain {
-            let Some(c) = self.versions.get(id) else { continue };
+            let Some(c) = self.versions.get(id) else {
+                continue;
+            };
             inherited.extend(c.deps.difference(&chain));
             inherited_data.extend(c.data_of.iter().copied());
             if inherited.is_empty() && inherited_data.is_empty() {
                 continue;
             }
-            let heirs: BTreeSet<VersionId> = c.dependents.iter().copied().chain(self.data_waiters(*id, c)).collect();
+            let heirs: BTreeSet<VersionId> = c
+                .dependents
+                .iter()
+                .copied()
+                .chain(self.data_waiters(*id, c))
+                .collect();
             for heir in heirs.difference(&chain) {
-                let deps: BTreeSet<VersionId> = inherited.iter().copied().filter(|d| d != heir).collect();
+                let deps: BTreeSet<VersionId> =
+                    inherited.iter().copied().filter(|d| d != heir).collect();
                 self.edges(*heir, &deps, &inherited_data);
                 if let Some(h) = self.versions.get_mut(heir) {
                     h.deps.extend(deps);
@@ -639,9 +832,19 @@ impl WriteBack {
     /// Versions that come after a version of data, because they come after all data of its object.
     fn data_waiters(&self, id: VersionId, c: &Version) -> impl Iterator<Item = VersionId> {
         let object = c.object;
-        let waiters = self.objects.get(&object).filter(|_| c.is_data()).into_iter().flat_map(|o| o.data_waiters.iter().copied());
-        waiters
-            .filter(move |w| self.versions.get(w).is_some_and(|v| v.data_of.iter().any(|(o, upto)| *o == object && *upto >= id)))
+        let waiters = self
+            .objects
+            .get(&object)
+            .filter(|_| c.is_data())
+            .into_iter()
+            .flat_map(|o| o.data_waiters.iter().copied());
+        waiters.filter(move |w| {
+            self.versions.get(w).is_some_and(|v| {
+                v.data_of
+                    .iter()
+                    .any(|(o, upto)| *o == object && *upto >= id)
+            })
+        })
     }
 
     /// Removes a version that is durable or cancelled.
@@ -680,8 +883,14 @@ impl WriteBack {
             o.all.remove(&id);
             o.bytes -= v.bytes();
             o.essentials -= usize::from(v.class.is_essential());
-            settled.saved.extend((v.class.is_essential() && o.essentials == 0).then_some(v.object));
-            settled.freed.extend(o.freed.take_if(|_| o.all.is_empty()).map(|block| (block, v.object)));
+            settled
+                .saved
+                .extend((v.class.is_essential() && o.essentials == 0).then_some(v.object));
+            settled.freed.extend(
+                o.freed
+                    .take_if(|_| o.all.is_empty())
+                    .map(|block| (block, v.object)),
+            );
             if v.is_data() {
                 if let Some(set) = o.data.get_mut(&v.block.mirror) {
                     set.remove(&id);
@@ -714,7 +923,11 @@ impl WriteBack {
     }
 
     fn tidy(&mut self, object: ObjectId) {
-        if self.objects.get(&object).is_some_and(|o| o.all.is_empty() && o.data_waiters.is_empty()) {
+        if self
+            .objects
+            .get(&object)
+            .is_some_and(|o| o.all.is_empty() && o.data_waiters.is_empty())
+        {
             self.objects.remove(&object);
             self.ties.leave(object);
         }
@@ -748,12 +961,23 @@ impl WriteBack {
         }
         self.away = away;
         let held = self.held();
-        // Ranks replace the levels. Otherwise levels would grow each time a mirror goes or comes back.
+        // Ranks replace the levels. Otherwise levels would grow each time a mirror goes or comes
+        // back.
         let bounds = self.objects.values().flat_map(|o| o.data_level.values());
-        let levels: BTreeSet<u64> = self.versions.values().map(|v| &v.level).chain(bounds).chain([&0]).copied().collect();
+        let levels: BTreeSet<u64> = self
+            .versions
+            .values()
+            .map(|v| &v.level)
+            .chain(bounds)
+            .chain([&0])
+            .copied()
+            .collect();
         let ranks: BTreeMap<u64, u64> = levels.into_iter().zip(0..).collect();
         let rank = |level: &mut u64| *level = ranks.get(level).copied().unwrap_or(*level);
-        self.objects.values_mut().flat_map(|o| o.data_level.values_mut()).for_each(rank);
+        self.objects
+            .values_mut()
+            .flat_map(|o| o.data_level.values_mut())
+            .for_each(rank);
         self.batches.clear();
         self.queue.clear();
         for (id, v) in &mut self.versions {
@@ -765,27 +989,51 @@ impl WriteBack {
             if held.contains(id) {
                 v.level += FAR;
                 if v.is_data()
-                    && let Some(bound) = self.objects.get_mut(&v.object).and_then(|o| o.data_level.get_mut(&mirror))
+                    && let Some(bound) = self
+                        .objects
+                        .get_mut(&v.object)
+                        .and_then(|o| o.data_level.get_mut(&mirror))
                 {
                     *bound = v.level.max(*bound);
                 }
             }
             *self.batches.entry((mirror, v.level)).or_default() += v.weight();
             if v.wanted {
-                self.queue.entry(mirror).or_default().entry(v.level).or_default().insert(*id);
+                self.queue
+                    .entry(mirror)
+                    .or_default()
+                    .entry(v.level)
+                    .or_default()
+                    .insert(*id);
             }
         }
     }
 
     /// The versions that wait for unreachable mirrors.
     fn held(&self) -> BTreeSet<VersionId> {
-        let stuck = self.versions.iter().filter(|(_, v)| self.away.contains(&v.block.mirror));
+        let stuck = self
+            .versions
+            .iter()
+            .filter(|(_, v)| self.away.contains(&v.block.mirror));
         let mut stack: Vec<VersionId> = stuck.map(|(id, _)| *id).collect();
         let mut held: BTreeSet<VersionId> = stack.iter().copied().collect();
         while let Some(id) = stack.pop() {
-            let Some(v) = self.versions.get(&id) else { continue };
-            let newer = self.chains.get(&v.block).into_iter().flatten().copied().filter(|other| *other > id);
-            let after = v.dependents.iter().copied().chain(self.data_waiters(id, v)).chain(newer);
+            let Some(v) = self.versions.get(&id) else {
+                continue;
+            };
+            let newer = self
+                .chains
+                .get(&v.block)
+                .into_iter()
+                .flatten()
+                .copied()
+                .filter(|other| *other > id);
+            let after = v
+                .dependents
+                .iter()
+                .copied()
+                .chain(self.data_waiters(id, v))
+                .chain(newer);
             stack.extend(after.filter(|after| held.insert(*after)));
         }
         held
@@ -795,16 +1043,23 @@ impl WriteBack {
     fn want(&mut self, ids: impl IntoIterator<Item = VersionId>) {
         let mut stack: Vec<VersionId> = ids.into_iter().collect();
         while let Some(id) = stack.pop() {
-            let Some(v) = self.versions.get_mut(&id) else { continue };
+            let Some(v) = self.versions.get_mut(&id) else {
+                continue;
+            };
             if std::mem::replace(&mut v.wanted, true) {
                 continue;
             }
-            let (bytes, is_data, block, class, level, object) = (v.bytes(), v.is_data(), v.block, v.class, v.level, v.object);
+            let (bytes, is_data, block, class, level, object) =
+                (v.bytes(), v.is_data(), v.block, v.class, v.level, v.object);
             let weight = v.weight();
             self.unwanted_bytes -= bytes;
             stack.extend(v.deps.iter().copied());
             for (o, upto) in &v.data_of {
-                let data = self.objects.get(o).into_iter().flat_map(|o| o.data.values());
+                let data = self
+                    .objects
+                    .get(o)
+                    .into_iter()
+                    .flat_map(|o| o.data.values());
                 stack.extend(data.flat_map(|set| set.range(..=*upto)).copied());
             }
             if is_data && let Some(o) = self.objects.get_mut(&object) {
@@ -816,36 +1071,59 @@ impl WriteBack {
             if class == WriteClass::FreshData {
                 self.fresh.insert(block, id);
             } else {
-                self.queue.entry(block.mirror).or_default().entry(level).or_default().insert(id);
-                let dependents = self.versions.get(&id).into_iter().flat_map(|v| &v.dependents);
+                self.queue
+                    .entry(block.mirror)
+                    .or_default()
+                    .entry(level)
+                    .or_default()
+                    .insert(id);
+                let dependents = self
+                    .versions
+                    .get(&id)
+                    .into_iter()
+                    .flat_map(|v| &v.dependents);
                 stack.extend(dependents.filter(|dependent| self.follows_at_once(**dependent)));
             }
         }
     }
 
-    /// Whether a version frees or removes an inode, and needs only versions that are wanted. It then follows them at once. Otherwise a crash
-    /// would keep the inodes of many removed names, and the collector would bring these files back.
+    /// Whether a version frees or removes an inode, and needs only versions that are wanted. It
+    /// then follows them at once. Otherwise a crash would keep the inodes of many removed names,
+    /// and the collector would bring these files back.
     fn follows_at_once(&self, id: VersionId) -> bool {
         self.versions.get(&id).is_some_and(|v| {
             (v.content == Content::Free || v.tag.kind == Kind::Removed)
                 && v.object == ObjectId::Inode(v.block.pack())
                 && v.data_of.is_empty()
-                && self.chains.get(&v.block).is_some_and(|chain| chain.front() == Some(&id))
-                && v.deps.iter().filter_map(|d| self.versions.get(d)).all(|d| d.wanted)
+                && self
+                    .chains
+                    .get(&v.block)
+                    .is_some_and(|chain| chain.front() == Some(&id))
+                && v.deps
+                    .iter()
+                    .filter_map(|d| self.versions.get(d))
+                    .all(|d| d.wanted)
         })
     }
 
-    /// Asks for targets to be written. Returns `None` if all of them are durable. Otherwise `Settled::flushed` will
-    /// contain the returned id.
+    /// Asks for targets to be written. Returns `None` if all of them are durable. Otherwise
+    /// `Settled::flushed` will contain the returned id.
     pub fn flush(&mut self, targets: &[FlushTarget]) -> Option<FlushId> {
         let mut ids: BTreeSet<VersionId> = BTreeSet::new();
         for t in targets {
             match t {
-                FlushTarget::Object(o) => ids.extend(self.objects.get(o).into_iter().flat_map(|o| o.all.iter())),
-                FlushTarget::Essentials(o) => ids.extend(self.essentials(*o)),
-                FlushTarget::Block(b) => {
-                    ids.extend(self.chains.get(b).into_iter().flatten().copied().chain(self.runs.over(*b, 1)))
+                FlushTarget::Object(o) => {
+                    ids.extend(self.objects.get(o).into_iter().flat_map(|o| o.all.iter()))
                 }
+                FlushTarget::Essentials(o) => ids.extend(self.essentials(*o)),
+                FlushTarget::Block(b) => ids.extend(
+                    self.chains
+                        .get(b)
+                        .into_iter()
+                        .flatten()
+                        .copied()
+                        .chain(self.runs.over(*b, 1)),
+                ),
                 FlushTarget::All => ids.extend(self.versions.keys()),
             }
         }
@@ -864,31 +1142,52 @@ impl WriteBack {
         Some(flush)
     }
 
-    /// For a block of a directory, the directory's inode if that fits into the same group. A program that has synced a new file
-    /// syncs the directory next.
+    /// For a block of a directory, the directory's inode if that fits into the same group. A
+    /// program that has synced a new file syncs the directory next.
     fn companion(&self, id: VersionId) -> Option<VersionId> {
-        let v = self.versions.get(&id).filter(|v| v.tag.kind == Kind::Directory && v.ticket.is_none())?;
-        let ObjectId::Inode(own) = v.object else { return None };
+        let v = self
+            .versions
+            .get(&id)
+            .filter(|v| v.tag.kind == Kind::Directory && v.ticket.is_none())?;
+        let ObjectId::Inode(own) = v.object else {
+            return None;
+        };
         let first = *self.chains.get(&BlockNo::unpack(own))?.front()?;
-        self.versions.get(&first).filter(|w| w.key() == v.key() && w.deps.is_empty() && w.data_of.is_empty()).map(|_| first)
+        self.versions
+            .get(&first)
+            .filter(|w| w.key() == v.key() && w.deps.is_empty() && w.data_of.is_empty())
+            .map(|_| first)
     }
 
     /// Asks for the versions of an object to be written.
     pub fn want_object(&mut self, object: ObjectId) {
-        self.want(self.objects.get(&object).map(|o| o.all.clone()).unwrap_or_default());
+        self.want(
+            self.objects
+                .get(&object)
+                .map(|o| o.all.clone())
+                .unwrap_or_default(),
+        );
     }
 
-    /// Asks for versions to be written, oldest first. These are versions that were created by time `old`, but at most
-    /// `budget` bytes of them. Beyond that it continues until at most `unwanted_max` bytes are left that are not wanted.
+    /// Asks for versions to be written, oldest first. These are versions that were created by time
+    /// `old`, but at most `budget` bytes of them. Beyond that it continues until at most
+    /// `unwanted_max` bytes are left that are not wanted.
     ///
-    /// The changes that one operation makes to an object stay together. So a crash never shows half of a `write()`.
+    /// The changes that one operation makes to an object stay together. So a crash never shows half
+    /// of a `write()`.
     pub fn want_old(&mut self, old: Instant, budget: usize, unwanted_max: usize) {
         let floor = self.unwanted_bytes.saturating_sub(budget);
         let mut last = None;
         while self.unwanted_bytes > 0 {
-            let next = (std::ops::Bound::Excluded(self.swept), std::ops::Bound::Unbounded);
-            let Some((id, v)) = self.versions.range(next).next() else { break };
-            let due = (v.born <= old && self.unwanted_bytes > floor) || self.unwanted_bytes > unwanted_max;
+            let next = (
+                std::ops::Bound::Excluded(self.swept),
+                std::ops::Bound::Unbounded,
+            );
+            let Some((id, v)) = self.versions.range(next).next() else {
+                break;
+            };
+            let due = (v.born <= old && self.unwanted_bytes > floor)
+                || self.unwanted_bytes > unwanted_max;
             if !due && last != Some((v.born, v.object)) {
                 break;
             }
@@ -906,6 +1205,10 @@ impl WriteBack {
 
     /// The blocks whose freeing is not durable yet. The first block of a run stands for all.
     pub fn freed_blocks(&self) -> Vec<BlockNo> {
-        self.versions.values().filter(|v| v.content == Content::Free).map(|v| v.block).collect()
+        self.versions
+            .values()
+            .filter(|v| v.content == Content::Free)
+            .map(|v| v.block)
+            .collect()
     }
 }

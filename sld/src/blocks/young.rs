@@ -1,7 +1,8 @@
-//! Remembers the blocks that this node has written since the last snapshot point. No snapshot sees them, so a commit need not ask
-//! their age.
+//! Remembers the blocks that this node has written since the last snapshot point. No snapshot sees
+//! them, so a commit need not ask their age.
 //!
-//! A block only gets younger. So this knowledge needs no token, and forgetting it only costs requests.
+//! A block only gets younger. So this knowledge needs no token, and forgetting it only costs
+//! requests.
 
 use crate::api::Extent;
 use cluster::BlockNo;
@@ -29,7 +30,9 @@ impl Young {
 
     /// Whether the set has a block.
     pub fn has(&self, block: BlockNo) -> bool {
-        self.0.get(&(block.pack() / 64)).is_some_and(|word| word >> (block.pack() % 64) & 1 == 1)
+        self.0
+            .get(&(block.pack() / 64))
+            .is_some_and(|word| word >> (block.pack() % 64) & 1 == 1)
     }
 }
 
@@ -41,7 +44,14 @@ mod tests {
     #[test]
     fn runs_cross_words_exactly() {
         let (mut young, block) = (Young::default(), |index| BlockNo::new(MirrorId(2), index));
-        young.add(Extent { start: block(60), len: 133 });
-        assert!((0..300).filter(|index| young.has(block(*index))).eq(60..193));
+        young.add(Extent {
+            start: block(60),
+            len: 133,
+        });
+        assert!(
+            (0..300)
+                .filter(|index| young.has(block(*index)))
+                .eq(60..193)
+        );
     }
 }

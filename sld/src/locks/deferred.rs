@@ -1,10 +1,10 @@
-//! Messages that reach a lock master before it can act on them. Either its node has not adopted their epoch yet, or some
-//! members have not re-asserted. Pure.
+//! Messages that reach a lock master before it can act on them. Either its node has not adopted
+//! their epoch yet, or some members have not re-asserted. Pure.
 //!
 //! Invariants:
 //! - These messages are passed to the master again in arrival order, before any later one.
-//! - If there is no space for a request, its sender must resend everything once the master can act on it. Until the sender
-//!   starts to do so, its other requests are dropped.
+//! - If there is no space for a request, its sender must resend everything once the master can act
+//!   on it. Until the sender starts to do so, its other requests are dropped.
 //! - There is always space for re-assertions, because no epoch recovers without them.
 
 use super::master::{Early, LockMaster, LockSends};
@@ -17,18 +17,29 @@ pub struct Deferred {
     messages: Vec<Early>,
     /// Maximum number of requests among them.
     max: usize,
-    /// Nodes whose requests were dropped, with the latest epoch of these requests, and whether the node was asked to resend them.
+    /// Nodes whose requests were dropped, with the latest epoch of these requests, and whether the
+    /// node was asked to resend them.
     dropped: VecMap<NodeId, (Epoch, bool)>,
 }
 
 impl Deferred {
     /// Creates a queue with space for `max` requests.
     pub fn new(max: usize) -> Self {
-        Deferred { messages: Vec::new(), max, dropped: VecMap::new() }
+        Deferred {
+            messages: Vec::new(),
+            max,
+            dropped: VecMap::new(),
+        }
     }
 
-    /// Passes a message to the master, behind earlier ones that came too early. Returns whether some had to be dropped.
-    pub fn bring(&mut self, master: &mut LockMaster, message: Option<Early>, sends: &mut LockSends) -> bool {
+    /// Passes a message to the master, behind earlier ones that came too early. Returns whether
+    /// some had to be dropped.
+    pub fn bring(
+        &mut self,
+        master: &mut LockMaster,
+        message: Option<Early>,
+        sends: &mut LockSends,
+    ) -> bool {
         let mut waiting = std::mem::take(&mut self.messages);
         waiting.extend(message.filter(|(from, message)| self.listens(*from, message)));
         loop {
@@ -48,7 +59,9 @@ impl Deferred {
         if before > self.max {
             let mut free_space = self.max;
             waiting.retain(|(from, message)| {
-                let Some(epoch) = repeated(message) else { return true };
+                let Some(epoch) = repeated(message) else {
+                    return true;
+                };
                 let keeps = free_space > 0 && !self.dropped.contains_key(from);
                 free_space -= usize::from(keeps);
                 if !keeps {
@@ -69,8 +82,8 @@ impl Deferred {
         dropped
     }
 
-    /// Returns whether a message is accepted. A sender resends its re-assertion before everything else. So the
-    /// messages after it have no gaps.
+    /// Returns whether a message is accepted. A sender resends its re-assertion before everything
+    /// else. So the messages after it have no gaps.
     fn listens(&mut self, from: NodeId, message: &LockMessage) -> bool {
         match (self.dropped.get(&from), message) {
             (Some((last, _)), LockMessage::Reassert { epoch, .. }) if epoch >= last => {

@@ -1,19 +1,25 @@
-//! Lock master: the locks of the objects that hash to this node, and the requests that wait for them. Pure.
+//! Lock master: the locks of the objects that hash to this node, and the requests that wait for
+//! them. Pure.
 //!
 //! Invariants:
 //! - In an epoch, nothing is granted before every member has re-asserted what it holds.
 //! - An incarnation that is not a member of the epoch neither holds locks nor waits for them.
-//! - A request waits only while it conflicts with a lock that is held. Waiting requests are checked in arrival order.
-//! - While a target is lent, only the borrower knows its locks. The requests of other nodes wait for the end of the loan.
+//! - A request waits only while it conflicts with a lock that is held. Waiting requests are checked
+//!   in arrival order.
+//! - While a target is lent, only the borrower knows its locks. The requests of other nodes wait
+//!   for the end of the loan.
 //!
 //! Excludes: the choice of masters (`Membership`), client state (`client`).
 
-use super::message::{Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait};
+use super::message::{
+    Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockTarget, Wait,
+};
 use super::table::{HeldLock, LockKind, LockRange, LockTable};
 use cluster::{Epoch, Incarnation, NodeId, VecMap, VecSet};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Maximum number of requests that may wait in one master. Further ones are refused at once as conflicts.
+/// Maximum number of requests that may wait in one master. Further ones are refused at once as
+/// conflicts.
 pub const WAITERS_MAX: usize = 65_536;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -54,8 +60,8 @@ pub struct LockMaster {
     /// Members that have not re-asserted everything yet.
     missing: VecSet<NodeId>,
     targets: BTreeMap<LockTarget, Locked>,
-    /// Answers that may not have arrived. A repeated request gets the same answer. If a repeated unlock were carried out
-    /// after a later lock, it would remove that lock.
+    /// Answers that may not have arrived. A repeated request gets the same answer. If a repeated
+    /// unlock were carried out after a later lock, it would remove that lock.
     answers: BTreeMap<(NodeId, u64), LockAnswer>,
     waiting: usize,
     loans: BTreeMap<LockTarget, Lent>,
@@ -86,30 +92,55 @@ impl LockMaster {
         self.epoch
     }
 
-    /// Handles a message. Returns it if it came too early: its sender is in a later epoch, or some members have not
-    /// re-asserted yet. The caller must pass these messages again later, in the same order. Messages that come too late
-    /// are dropped, because their senders resend them.
-    pub fn receive(&mut self, from: NodeId, message: LockMessage, out: &mut LockSends) -> Option<Early> {
+    /// Handles a message. Returns it if it came too early: its sender is in a later epoch, or some
+    /// members have not re-asserted yet. The caller must pass these messages again later, in the
+    /// same order. Messages that come too late are dropped, because their senders resend them.
+    pub fn receive(
+        &mut self,
+        from: NodeId,
+        message: LockMessage,
+        out: &mut LockSends,
+    ) -> Option<Early> {
         match message {
-            LockMessage::Reassert { epoch, .. } | LockMessage::Request { epoch, .. } | LockMessage::Waits { epoch, .. }
+            LockMessage::Reassert { epoch, .. }
+            | LockMessage::Request { epoch, .. }
+            | LockMessage::Waits { epoch, .. }
                 if epoch > self.epoch =>
             {
                 Some((from, message))
             }
-            LockMessage::Reassert { epoch, incarnation, locks, pending, last } => {
+            LockMessage::Reassert {
+                epoch,
+                incarnation,
+                locks,
+                pending,
+                last,
+            } => {
                 if epoch == self.epoch && self.members.get(&from) == Some(&incarnation) {
-                    self.answers.retain(|(node, ticket), _| *node != from || pending.binary_search(ticket).is_ok());
+                    self.answers.retain(|(node, ticket), _| {
+                        *node != from || pending.binary_search(ticket).is_ok()
+                    });
                     self.reassert(from, locks, last, out);
                 }
                 None
             }
             LockMessage::Request { epoch, owner, .. }
-                if epoch != self.epoch || owner.node != from || self.members.get(&from) != Some(&owner.incarnation) =>
+                if epoch != self.epoch
+                    || owner.node != from
+                    || self.members.get(&from) != Some(&owner.incarnation) =>
             {
                 None
             }
             LockMessage::Request { .. } if !self.recovered() => Some((from, message)),
-            LockMessage::Request { ticket, target, owner, range, request, answered, .. } => {
+            LockMessage::Request {
+                ticket,
+                target,
+                owner,
+                range,
+                request,
+                answered,
+                ..
+            } => {
                 for t in answered {
                     self.answers.remove(&(from, t));
                 }
@@ -121,15 +152,26 @@ impl LockMaster {
                 None
             }
             LockMessage::Return(loan, locks) => {
-                if self.loans.get(&loan.target).is_some_and(|lent| (lent.to, lent.loan) == (from, loan)) {
-                    locks.into_iter().for_each(|lock| self.restore(from, loan.target, lock));
+                if self
+                    .loans
+                    .get(&loan.target)
+                    .is_some_and(|lent| (lent.to, lent.loan) == (from, loan))
+                {
+                    locks
+                        .into_iter()
+                        .for_each(|lock| self.restore(from, loan.target, lock));
                     self.end_loan(loan.target, out);
                 }
                 None
             }
             LockMessage::Waits { epoch, .. } if epoch != self.epoch => None,
             LockMessage::Waits { .. } if !self.recovered() => Some((from, message)),
-            LockMessage::Waits { chase, target, ticket, .. } => {
+            LockMessage::Waits {
+                chase,
+                target,
+                ticket,
+                ..
+            } => {
                 self.chase(chase, target, from, ticket, out);
                 None
             }
@@ -144,13 +186,30 @@ impl LockMaster {
 
     fn admit(&mut self, target: LockTarget, asked: Asked, out: &mut LockSends) {
         let (owner, ticket, range, request) = asked;
-        if let Some(answer) = self.answers.get(&(owner.node, ticket)).filter(|_| request != LockRequest::Cancel) {
-            return out.push((owner.node, LockMessage::Answer { epoch: self.epoch, ticket, answer: answer.clone() }));
+        if let Some(answer) = self
+            .answers
+            .get(&(owner.node, ticket))
+            .filter(|_| request != LockRequest::Cancel)
+        {
+            return out.push((
+                owner.node,
+                LockMessage::Answer {
+                    epoch: self.epoch,
+                    ticket,
+                    answer: answer.clone(),
+                },
+            ));
         }
         match self.loans.get_mut(&target) {
-            None if range.start <= range.end => self.request(target, owner, ticket, range, request, out),
+            None if range.start <= range.end => {
+                self.request(target, owner, ticket, range, request, out)
+            }
             Some(lent) if lent.to != owner.node && !lent.queue.contains(&asked) => {
-                out.extend(lent.queue.is_empty().then_some((lent.to, LockMessage::Recall(lent.loan))));
+                out.extend(
+                    lent.queue
+                        .is_empty()
+                        .then_some((lent.to, LockMessage::Recall(lent.loan))),
+                );
                 lent.queue.push(asked);
             }
             _ => {}
@@ -158,28 +217,66 @@ impl LockMaster {
     }
 
     fn lend(&mut self, to: NodeId, loan: Loan, out: &mut LockSends) {
-        let is_current = loan.epoch == self.epoch && self.recovered() && self.members.get(&to) == Some(&loan.incarnation);
-        let is_alone = |state: &Locked| state.waiters.is_empty() && state.table.held().iter().all(|h| h.owner.node == to);
-        if is_current && !self.loans.contains_key(&loan.target) && self.targets.get(&loan.target).is_none_or(is_alone) {
+        let is_current = loan.epoch == self.epoch
+            && self.recovered()
+            && self.members.get(&to) == Some(&loan.incarnation);
+        let is_alone = |state: &Locked| {
+            state.waiters.is_empty() && state.table.held().iter().all(|h| h.owner.node == to)
+        };
+        if is_current
+            && !self.loans.contains_key(&loan.target)
+            && self.targets.get(&loan.target).is_none_or(is_alone)
+        {
             self.targets.remove(&loan.target);
-            self.loans.insert(loan.target, Lent { to, loan, queue: Vec::new() });
+            self.loans.insert(
+                loan.target,
+                Lent {
+                    to,
+                    loan,
+                    queue: Vec::new(),
+                },
+            );
             out.push((to, LockMessage::Lent(loan)));
         }
     }
 
     fn end_loan(&mut self, target: LockTarget, out: &mut LockSends) {
-        let queue = self.loans.remove(&target).map(|lent| lent.queue).unwrap_or_default();
-        queue.into_iter().for_each(|asked| self.admit(target, asked, out));
+        let queue = self
+            .loans
+            .remove(&target)
+            .map(|lent| lent.queue)
+            .unwrap_or_default();
+        queue
+            .into_iter()
+            .for_each(|asked| self.admit(target, asked, out));
     }
 
-    /// Handles a search that has reached a request which may be waiting here. The search continues with the owners of the
-    /// conflicting locks.
-    fn chase(&self, chase: Chase, target: LockTarget, node: NodeId, ticket: u64, out: &mut LockSends) {
+    /// Handles a search that has reached a request which may be waiting here. The search continues
+    /// with the owners of the conflicting locks.
+    fn chase(
+        &self,
+        chase: Chase,
+        target: LockTarget,
+        node: NodeId,
+        ticket: u64,
+        out: &mut LockSends,
+    ) {
         let epoch = self.epoch;
-        let Some(state) = self.targets.get(&target) else { return };
-        let Some(waiter) = state.waiters.iter().find(|w| w.ticket == ticket && w.owner.node == node) else { return };
-        let owners: BTreeSet<LockOwner> =
-            state.table.conflicts(&waiter.owner, waiter.range, waiter.kind).map(|h| h.owner).collect();
+        let Some(state) = self.targets.get(&target) else {
+            return;
+        };
+        let Some(waiter) = state
+            .waiters
+            .iter()
+            .find(|w| w.ticket == ticket && w.owner.node == node)
+        else {
+            return;
+        };
+        let owners: BTreeSet<LockOwner> = state
+            .table
+            .conflicts(&waiter.owner, waiter.range, waiter.kind)
+            .map(|h| h.owner)
+            .collect();
         if owners.contains(&chase.owner) {
             let (owner, ticket) = chase.victim;
             out.push((owner.node, LockMessage::Circle { epoch, ticket }));
@@ -189,49 +286,92 @@ impl LockMaster {
         for owner in owners {
             nodes.entry(owner.node).or_default().push(owner.id);
         }
-        out.extend(nodes.into_iter().map(|(node, owners)| (node, LockMessage::InTheWay { epoch, chase, owners })));
+        out.extend(nodes.into_iter().map(|(node, owners)| {
+            (
+                node,
+                LockMessage::InTheWay {
+                    epoch,
+                    chase,
+                    owners,
+                },
+            )
+        }));
     }
 
     /// Whether a request waits here. For checks.
     pub fn has_waiter(&self, node: NodeId, ticket: u64) -> bool {
-        self.targets.values().flat_map(|o| &o.waiters).any(|w| w.owner.node == node && w.ticket == ticket)
+        self.targets
+            .values()
+            .flat_map(|o| &o.waiters)
+            .any(|w| w.owner.node == node && w.ticket == ticket)
     }
 
     /// Returns which owner waits for which, if the wait must not close a cycle. For checks.
     pub fn waits(&self) -> Vec<(LockOwner, LockOwner)> {
         let edges = |o: &Locked| {
-            let of = |w: &Waiter| o.table.conflicts(&w.owner, w.range, w.kind).map(|h| (w.owner, h.owner)).collect::<Vec<_>>();
-            o.waiters.iter().filter(|w| w.wait == Wait::UnlessDeadlock).flat_map(of).collect::<Vec<_>>()
+            let of = |w: &Waiter| {
+                o.table
+                    .conflicts(&w.owner, w.range, w.kind)
+                    .map(|h| (w.owner, h.owner))
+                    .collect::<Vec<_>>()
+            };
+            o.waiters
+                .iter()
+                .filter(|w| w.wait == Wait::UnlessDeadlock)
+                .flat_map(of)
+                .collect::<Vec<_>>()
         };
         self.targets.values().flat_map(edges).collect()
     }
 
-    /// Handles a re-assertion. Within an epoch it follows a lost session, and ends the sender's loans.
-    fn reassert(&mut self, from: NodeId, locks: Vec<(LockTarget, HeldLock<LockOwner>)>, last: bool, out: &mut LockSends) {
+    /// Handles a re-assertion. Within an epoch it follows a lost session, and ends the sender's
+    /// loans.
+    fn reassert(
+        &mut self,
+        from: NodeId,
+        locks: Vec<(LockTarget, HeldLock<LockOwner>)>,
+        last: bool,
+        out: &mut LockSends,
+    ) {
         for (target, lock) in locks {
-            if self.missing.contains(&from) || self.loans.get(&target).is_some_and(|lent| lent.to == from) {
+            if self.missing.contains(&from)
+                || self.loans.get(&target).is_some_and(|lent| lent.to == from)
+            {
                 self.restore(from, target, lock);
             }
         }
         if last {
             self.missing.remove(&from);
-            let lent: Vec<LockTarget> =
-                self.loans.iter().filter(|(_, lent)| lent.to == from).map(|(target, _)| *target).collect();
-            lent.into_iter().for_each(|target| self.end_loan(target, out));
+            let lent: Vec<LockTarget> = self
+                .loans
+                .iter()
+                .filter(|(_, lent)| lent.to == from)
+                .map(|(target, _)| *target)
+                .collect();
+            lent.into_iter()
+                .for_each(|target| self.end_loan(target, out));
         }
     }
 
     /// Records a lock that a member says it holds.
     fn restore(&mut self, from: NodeId, target: LockTarget, lock: HeldLock<LockOwner>) {
-        let HeldLock { owner, range, kind, .. } = lock;
-        if owner.node != from || self.members.get(&from) != Some(&owner.incarnation) || range.start > range.end {
+        let HeldLock {
+            owner, range, kind, ..
+        } = lock;
+        if owner.node != from
+            || self.members.get(&from) != Some(&owner.incarnation)
+            || range.start > range.end
+        {
             return;
         }
         let table = &mut self.targets.entry(target).or_default().table;
         if table.conflict(&owner, range, kind).is_none() {
             table.lock(lock);
         } else {
-            debug_assert!(false, "two members re-assert conflicting locks on {target:?}");
+            debug_assert!(
+                false,
+                "two members re-assert conflicting locks on {target:?}"
+            );
         }
     }
 
@@ -250,13 +390,22 @@ impl LockMaster {
         let first = answers.get(&(owner.node, ticket)).cloned();
         let mut answer = |answer: LockAnswer| {
             answers.insert((owner.node, ticket), answer.clone());
-            out.push((owner.node, LockMessage::Answer { epoch, ticket, answer }));
+            out.push((
+                owner.node,
+                LockMessage::Answer {
+                    epoch,
+                    ticket,
+                    answer,
+                },
+            ));
         };
         match request {
-            LockRequest::Query { kind } => answer(match state.table.conflict(&owner, range, kind) {
-                Some(held) => LockAnswer::Conflict(held.clone()),
-                None => LockAnswer::Free,
-            }),
+            LockRequest::Query { kind } => {
+                answer(match state.table.conflict(&owner, range, kind) {
+                    Some(held) => LockAnswer::Conflict(held.clone()),
+                    None => LockAnswer::Free,
+                })
+            }
             LockRequest::Unlock => {
                 state.table.unlock(&owner, range);
                 answer(LockAnswer::Done);
@@ -264,41 +413,70 @@ impl LockMaster {
             }
             LockRequest::Cancel => {
                 let before = state.waiters.len();
-                state.waiters.retain(|w| w.ticket != ticket || w.owner.node != owner.node);
+                state
+                    .waiters
+                    .retain(|w| w.ticket != ticket || w.owner.node != owner.node);
                 if state.waiters.len() < before {
                     self.waiting -= 1;
                     answer(LockAnswer::Cancelled);
                 } else {
-                    // If there is no first answer, the request was lost with its session, and only the cancellation
-                    // arrived. Or both were answered and forgotten.
+                    // If there is no first answer, the request was lost with its session, and only
+                    // the cancellation arrived. Or both were answered and forgotten.
                     answer(first.unwrap_or(LockAnswer::Cancelled));
                 }
             }
             LockRequest::Lock { kind, pid, wait } => {
-                if state.waiters.iter().any(|w| w.ticket == ticket && w.owner == owner) {
+                if state
+                    .waiters
+                    .iter()
+                    .any(|w| w.ticket == ticket && w.owner == owner)
+                {
                     return;
                 }
                 match state.table.conflict(&owner, range, kind).cloned() {
                     None => {
-                        state.table.lock(HeldLock { owner, range, kind, pid });
+                        state.table.lock(HeldLock {
+                            owner,
+                            range,
+                            kind,
+                            pid,
+                        });
                         answer(LockAnswer::Done);
                         // A downgrade may allow other grants.
                         self.grant(target, out);
                     }
-                    Some(held) if wait == Wait::No || self.waiting >= WAITERS_MAX => answer(LockAnswer::Conflict(held)),
+                    Some(held) if wait == Wait::No || self.waiting >= WAITERS_MAX => {
+                        answer(LockAnswer::Conflict(held))
+                    }
                     Some(_) => {
-                        state.waiters.push_back(Waiter { owner, ticket, range, kind, pid, wait });
+                        state.waiters.push_back(Waiter {
+                            owner,
+                            ticket,
+                            range,
+                            kind,
+                            pid,
+                            wait,
+                        });
                         self.waiting += 1;
                         if wait == Wait::UnlessDeadlock {
                             // A cycle closes when its last owner begins to wait.
-                            let chase = Chase { owner, ticket, round: 0, victim: (owner, ticket) };
+                            let chase = Chase {
+                                owner,
+                                ticket,
+                                round: 0,
+                                victim: (owner, ticket),
+                            };
                             self.chase(chase, target, owner.node, ticket, out);
                         }
                     }
                 }
             }
         }
-        if self.targets.get(&target).is_some_and(|o| o.table.is_empty() && o.waiters.is_empty()) {
+        if self
+            .targets
+            .get(&target)
+            .is_some_and(|o| o.table.is_empty() && o.waiters.is_empty())
+        {
             self.targets.remove(&target);
         }
     }
@@ -306,17 +484,33 @@ impl LockMaster {
     /// Grants waiting requests that no longer conflict.
     fn grant(&mut self, target: LockTarget, out: &mut LockSends) {
         let epoch = self.epoch;
-        let Some(Locked { table, waiters }) = self.targets.get_mut(&target) else { return };
-        // This is repeated, because a granted lock may replace a stronger lock of its owner, and so allow other grants.
+        let Some(Locked { table, waiters }) = self.targets.get_mut(&target) else {
+            return;
+        };
+        // This is repeated, because a granted lock may replace a stronger lock of its owner, and so
+        // allow other grants.
         loop {
             let before = waiters.len();
             waiters.retain(|w| {
                 if table.conflict(&w.owner, w.range, w.kind).is_some() {
                     return true;
                 }
-                table.lock(HeldLock { owner: w.owner, range: w.range, kind: w.kind, pid: w.pid });
-                self.answers.insert((w.owner.node, w.ticket), LockAnswer::Done);
-                out.push((w.owner.node, LockMessage::Answer { epoch, ticket: w.ticket, answer: LockAnswer::Done }));
+                table.lock(HeldLock {
+                    owner: w.owner,
+                    range: w.range,
+                    kind: w.kind,
+                    pid: w.pid,
+                });
+                self.answers
+                    .insert((w.owner.node, w.ticket), LockAnswer::Done);
+                out.push((
+                    w.owner.node,
+                    LockMessage::Answer {
+                        epoch,
+                        ticket: w.ticket,
+                        answer: LockAnswer::Done,
+                    },
+                ));
                 false
             });
             if waiters.len() == before {
@@ -332,10 +526,17 @@ impl LockMaster {
         for (target, state) in &self.targets {
             state.table.check_invariants();
             for h in state.table.held() {
-                assert_eq!(self.members.get(&h.owner.node), Some(&h.owner.incarnation), "{target:?} is locked by a dead node");
+                assert_eq!(
+                    self.members.get(&h.owner.node),
+                    Some(&h.owner.incarnation),
+                    "{target:?} is locked by a dead node"
+                );
             }
             for w in &state.waiters {
-                assert!(state.table.conflict(&w.owner, w.range, w.kind).is_some(), "{target:?}: a waiter for a free lock");
+                assert!(
+                    state.table.conflict(&w.owner, w.range, w.kind).is_some(),
+                    "{target:?}: a waiter for a free lock"
+                );
             }
             waiting += state.waiters.len();
         }

@@ -1,12 +1,15 @@
 //! Cluster-wide byte-range locks (`fcntl`, `flock`).
 //!
-//! Locks of `fcntl` and of `flock` never conflict with each other: a file can be locked in two separate spaces ([`LockTarget`]).
+//! Locks of `fcntl` and of `flock` never conflict with each other: a file can be locked in two
+//! separate spaces ([`LockTarget`]).
 //!
-//! Each object's locks are kept by its master, which is also the master of its token. A node remembers what its own
-//! processes hold, and re-asserts that when an epoch begins. So locks survive every change except the death of their node.
-//! A node that is declared dead parks its locks. When it returns, it takes again those that no other node has had.
+//! Each object's locks are kept by its master, which is also the master of its token. A node
+//! remembers what its own processes hold, and re-asserts that when an epoch begins. So locks
+//! survive every change except the death of their node. A node that is declared dead parks its
+//! locks. When it returns, it takes again those that no other node has had.
 //!
-//! A master lends a target to a node that is its only user, and recalls it for the next request of another node.
+//! A master lends a target to a node that is its only user, and recalls it for the next request of
+//! another node.
 
 pub mod client;
 pub mod deferred;
@@ -17,7 +20,9 @@ pub mod table;
 pub use client::{LockClient, LockOutput};
 pub use deferred::Deferred;
 pub use master::LockMaster;
-pub use message::{Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockSpace, LockTarget, Wait};
+pub use message::{
+    Chase, Loan, LockAnswer, LockMessage, LockOwner, LockRequest, LockSpace, LockTarget, Wait,
+};
 pub use table::{HeldLock, LockKind, LockRange, LockTable};
 
 #[cfg(test)]
@@ -28,7 +33,8 @@ mod tests {
     use cluster::{Epoch, Incarnation, NodeId};
     use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-    /// Three nodes, each with a client and a master. A seeded schedule delivers or loses the messages in the queues.
+    /// Three nodes, each with a client and a master. A seeded schedule delivers or loses the
+    /// messages in the queues.
     struct World {
         random: u64,
         epoch: u64,
@@ -55,7 +61,9 @@ mod tests {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     fn master_of(up: &VecMap<NodeId, Incarnation>, object: ObjectId) -> NodeId {
-        let ObjectId::Inode(n) = object else { unreachable!() };
+        let ObjectId::Inode(n) = object else {
+            unreachable!()
+        };
         let members: Vec<NodeId> = up.keys().copied().collect();
         members[usize::try_from(n).unwrap() % members.len()]
     }
@@ -74,7 +82,10 @@ mod tests {
                 adopted: NODES.iter().map(|n| (*n, (0, VecMap::new()))).collect(),
                 clients: NODES.iter().map(|n| (*n, LockClient::new(*n))).collect(),
                 masters: NODES.iter().map(|n| (*n, LockMaster::default())).collect(),
-                deferred: NODES.iter().map(|n| (*n, Deferred::new(free_space))).collect(),
+                deferred: NODES
+                    .iter()
+                    .map(|n| (*n, Deferred::new(free_space)))
+                    .collect(),
                 dropped: 0,
                 wire: VecMap::new(),
                 open: BTreeMap::new(),
@@ -84,7 +95,9 @@ mod tests {
                 loans: 0,
                 forgets_lent_locks: false,
             };
-            w.clients.values_mut().for_each(|client| client.set_may_borrow(true));
+            w.clients
+                .values_mut()
+                .for_each(|client| client.set_may_borrow(true));
             w.change(NODES.iter().map(|n| (*n, Incarnation(1))).collect());
             w
         }
@@ -99,9 +112,14 @@ mod tests {
         fn perform(&mut self, node: NodeId, outputs: Vec<LockOutput>) {
             for output in outputs {
                 match output {
-                    LockOutput::Send(to, m) => self.wire.entry((node, to)).or_default().push_back(m),
+                    LockOutput::Send(to, m) => {
+                        self.wire.entry((node, to)).or_default().push_back(m)
+                    }
                     LockOutput::Answered(ticket, answer) => {
-                        assert!(self.open.remove(&(node, ticket)).is_some(), "a request was answered twice");
+                        assert!(
+                            self.open.remove(&(node, ticket)).is_some(),
+                            "a request was answered twice"
+                        );
                         self.granted += u64::from(answer == LockAnswer::Done);
                         self.deadlocks += u64::from(answer == LockAnswer::Deadlock);
                     }
@@ -110,8 +128,9 @@ mod tests {
             }
         }
 
-        /// Starts a new epoch. Nodes that are no longer members learn this at once, because they are removed only after
-        /// their lease has ended. The others learn it when the schedule says so.
+        /// Starts a new epoch. Nodes that are no longer members learn this at once, because they
+        /// are removed only after their lease has ended. The others learn it when the schedule says
+        /// so.
         fn change(&mut self, up: VecMap<NodeId, Incarnation>) {
             self.epoch += 1;
             self.up = up;
@@ -130,11 +149,20 @@ mod tests {
             self.adopted.insert(node, (self.epoch, self.up.clone()));
             let mut out = Vec::new();
             if let Some(life) = self.up.get(&node) {
-                self.masters.get_mut(&node).unwrap().begin_epoch(Epoch(self.epoch), self.up.clone());
+                self.masters
+                    .get_mut(&node)
+                    .unwrap()
+                    .begin_epoch(Epoch(self.epoch), self.up.clone());
                 let members = self.up.keys().copied().collect();
                 let place = self.up.clone();
                 let client = self.clients.get_mut(&node).unwrap();
-                client.begin_epoch(Epoch(self.epoch), *life, members, &|o| master_of(&place, o), &mut out);
+                client.begin_epoch(
+                    Epoch(self.epoch),
+                    *life,
+                    members,
+                    &|o| master_of(&place, o),
+                    &mut out,
+                );
             } else {
                 self.clients.get_mut(&node).unwrap().lose(&mut out);
             }
@@ -149,8 +177,16 @@ mod tests {
         fn bring(&mut self, node: NodeId, message: Option<(NodeId, LockMessage)>) {
             let mut sends = Vec::new();
             let master = self.masters.get_mut(&node).unwrap();
-            self.dropped += u64::from(self.deferred.get_mut(&node).unwrap().bring(master, message, &mut sends));
-            let outputs = sends.into_iter().map(|(n, m)| LockOutput::Send(n, m)).collect();
+            self.dropped += u64::from(
+                self.deferred
+                    .get_mut(&node)
+                    .unwrap()
+                    .bring(master, message, &mut sends),
+            );
+            let outputs = sends
+                .into_iter()
+                .map(|(n, m)| LockOutput::Send(n, m))
+                .collect();
             self.perform(node, outputs);
         }
 
@@ -160,7 +196,9 @@ mod tests {
 
         /// Delivers the next message of one direction.
         fn deliver(&mut self, from: NodeId, to: NodeId) {
-            let Some(mut m) = self.wire.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return };
+            let Some(mut m) = self.wire.get_mut(&(from, to)).and_then(VecDeque::pop_front) else {
+                return;
+            };
             match &mut m {
                 LockMessage::Lent(_) => self.loans += 1,
                 LockMessage::Return(_, locks) if self.forgets_lent_locks => locks.clear(),
@@ -172,7 +210,12 @@ mod tests {
                 }
                 let mut out = Vec::new();
                 let place = self.adopted[&to].1.clone();
-                self.clients.get_mut(&to).unwrap().receive(from, m, &|o| master_of(&place, o), &mut out);
+                self.clients.get_mut(&to).unwrap().receive(
+                    from,
+                    m,
+                    &|o| master_of(&place, o),
+                    &mut out,
+                );
                 return self.perform(to, out);
             }
             self.bring(to, Some((from, m)));
@@ -185,7 +228,11 @@ mod tests {
                 if self.is_in(node) {
                     let place = self.adopted[&node].1.clone();
                     let mut out = Vec::new();
-                    self.clients.get_mut(&node).unwrap().session_ended(peer, &|o| master_of(&place, o), &mut out);
+                    self.clients.get_mut(&node).unwrap().session_ended(
+                        peer,
+                        &|o| master_of(&place, o),
+                        &mut out,
+                    );
                     self.perform(node, out);
                 }
             }
@@ -200,25 +247,63 @@ mod tests {
                 65..=90 => {
                     let object = ObjectId::Inode(self.below(3) as u64);
                     // A wait for a flock closes no cycle, and stops an owner that could close one.
-                    let space =
-                        if self.below(if self.single { 16 } else { 4 }) == 0 { LockSpace::Flock } else { LockSpace::Record };
+                    let space = if self.below(if self.single { 16 } else { 4 }) == 0 {
+                        LockSpace::Flock
+                    } else {
+                        LockSpace::Record
+                    };
                     let (a, b) = (self.below(8) as u64, self.below(8) as u64);
-                    let range = LockRange { start: a.min(b), end: a.max(b) };
-                    let kind = if self.below(2) == 0 { LockKind::Read } else { LockKind::Write };
+                    let range = LockRange {
+                        start: a.min(b),
+                        end: a.max(b),
+                    };
+                    let kind = if self.below(2) == 0 {
+                        LockKind::Read
+                    } else {
+                        LockKind::Write
+                    };
                     // Processes with one thread mostly take locks and wait, so that cycles arise.
-                    let request = match if self.single { [1, 1, 1, 3][self.below(4)] } else { self.below(5) } {
-                        0 => LockRequest::Lock { kind, pid: 1, wait: Wait::No },
-                        1 if space == LockSpace::Flock => LockRequest::Lock { kind, pid: 1, wait: Wait::Forever },
-                        1 => LockRequest::Lock { kind, pid: 1, wait: Wait::UnlessDeadlock },
+                    let request = match if self.single {
+                        [1, 1, 1, 3][self.below(4)]
+                    } else {
+                        self.below(5)
+                    } {
+                        0 => LockRequest::Lock {
+                            kind,
+                            pid: 1,
+                            wait: Wait::No,
+                        },
+                        1 if space == LockSpace::Flock => LockRequest::Lock {
+                            kind,
+                            pid: 1,
+                            wait: Wait::Forever,
+                        },
+                        1 => LockRequest::Lock {
+                            kind,
+                            pid: 1,
+                            wait: Wait::UnlessDeadlock,
+                        },
                         2 => LockRequest::Query { kind },
                         _ => LockRequest::Unlock,
                     };
                     let owner = self.below(2) as u64;
-                    if self.single && self.open.iter().any(|((n, _), o)| *n == node && *o == owner) {
+                    if self.single
+                        && self
+                            .open
+                            .iter()
+                            .any(|((n, _), o)| *n == node && *o == owner)
+                    {
                         return;
                     }
                     let place = self.adopted[&node].1.clone();
-                    self.ask(node, LockTarget { object, space }, owner, range, request, &place);
+                    self.ask(
+                        node,
+                        LockTarget { object, space },
+                        owner,
+                        range,
+                        request,
+                        &place,
+                    );
                 }
                 91..=95 => {
                     let waiting = self.open.keys().find(|(n, _)| *n == node).copied();
@@ -236,7 +321,18 @@ mod tests {
                 }
                 _ => {
                     // All nodes are members again. Those that were not have a new incarnation.
-                    let up = NODES.iter().map(|n| (*n, self.up.get(n).copied().unwrap_or(Incarnation(self.epoch + 1)))).collect();
+                    let up = NODES
+                        .iter()
+                        .map(|n| {
+                            (
+                                *n,
+                                self.up
+                                    .get(n)
+                                    .copied()
+                                    .unwrap_or(Incarnation(self.epoch + 1)),
+                            )
+                        })
+                        .collect();
                     self.change(up);
                 }
             }
@@ -253,7 +349,14 @@ mod tests {
             up: &VecMap<NodeId, Incarnation>,
         ) {
             let mut out = Vec::new();
-            let ticket = self.clients.get_mut(&node).unwrap().ask(target, owner, range, request, &|o| master_of(up, o), &mut out);
+            let ticket = self.clients.get_mut(&node).unwrap().ask(
+                target,
+                owner,
+                range,
+                request,
+                &|o| master_of(up, o),
+                &mut out,
+            );
             self.open.insert((node, ticket), owner);
             self.perform(node, out);
         }
@@ -261,7 +364,11 @@ mod tests {
         fn cancel(&mut self, node: NodeId, ticket: u64) {
             let place = self.adopted[&node].1.clone();
             let mut out = Vec::new();
-            self.clients.get_mut(&node).unwrap().cancel(ticket, &|o| master_of(&place, o), &mut out);
+            self.clients.get_mut(&node).unwrap().cancel(
+                ticket,
+                &|o| master_of(&place, o),
+                &mut out,
+            );
             self.perform(node, out);
         }
 
@@ -270,7 +377,10 @@ mod tests {
             let mut all: BTreeMap<LockTarget, LockTable<LockOwner>> = BTreeMap::new();
             for (node, client) in &self.clients {
                 client.check_invariants();
-                assert!(self.is_in(*node) || client.relied_on().is_empty(), "a non-member holds locks");
+                assert!(
+                    self.is_in(*node) || client.relied_on().is_empty(),
+                    "a non-member holds locks"
+                );
                 for (target, table) in &client.relied_on() {
                     for lock in table.held() {
                         let table = all.entry(*target).or_default();
@@ -287,7 +397,20 @@ mod tests {
         }
 
         fn settle(&mut self) {
-            self.change(NODES.iter().map(|n| (*n, self.up.get(n).copied().unwrap_or(Incarnation(self.epoch + 1)))).collect());
+            self.change(
+                NODES
+                    .iter()
+                    .map(|n| {
+                        (
+                            *n,
+                            self.up
+                                .get(n)
+                                .copied()
+                                .unwrap_or(Incarnation(self.epoch + 1)),
+                        )
+                    })
+                    .collect(),
+            );
             for node in NODES {
                 self.adopt(node);
             }
@@ -310,45 +433,88 @@ mod tests {
             }
         }
 
-        /// Asserts that every request without an answer waits at a master. It must not need another epoch, a lost session
-        /// or a cancellation to be answered.
+        /// Asserts that every request without an answer waits at a master. It must not need another
+        /// epoch, a lost session or a cancellation to be answered.
         fn check_waiters(&self) {
             for (node, ticket) in self.open.keys().filter(|(node, _)| self.is_in(*node)) {
-                let waits = self.up.keys().any(|master| self.masters[master].has_waiter(*node, *ticket));
-                assert!(waits, "{node:?} has no answer to {ticket}, and no master has queued it");
+                let waits = self
+                    .up
+                    .keys()
+                    .any(|master| self.masters[master].has_waiter(*node, *ticket));
+                assert!(
+                    waits,
+                    "{node:?} has no answer to {ticket}, and no master has queued it"
+                );
             }
         }
 
         /// Asserts that no owner waits for itself, directly or through others.
         fn check_circles(&self) {
-            let waits: BTreeSet<(LockOwner, LockOwner)> = self.up.keys().flat_map(|n| self.masters[n].waits()).collect();
+            let waits: BTreeSet<(LockOwner, LockOwner)> = self
+                .up
+                .keys()
+                .flat_map(|n| self.masters[n].waits())
+                .collect();
             for (start, _) in &waits {
                 let mut reached = BTreeSet::new();
                 let mut next = vec![*start];
                 while let Some(owner) = next.pop() {
-                    next.extend(waits.iter().filter(|(a, b)| *a == owner && reached.insert(*b)).map(|(_, b)| *b));
+                    next.extend(
+                        waits
+                            .iter()
+                            .filter(|(a, b)| *a == owner && reached.insert(*b))
+                            .map(|(_, b)| *b),
+                    );
                 }
-                assert!(!reached.contains(start), "{start:?} waits for itself: {waits:?}");
+                assert!(
+                    !reached.contains(start),
+                    "{start:?} waits for itself: {waits:?}"
+                );
             }
         }
     }
 
-    /// Before each round, one node uses one file alone, until it asks for a loan. Returns the number of loans.
+    /// Before each round, one node uses one file alone, until it asks for a loan. Returns the
+    /// number of loans.
     fn run_with_loans(seed: u64, forgets_lent_locks: bool) -> u64 {
-        let mut w = World { forgets_lent_locks, ..World::new(seed) };
+        let mut w = World {
+            forgets_lent_locks,
+            ..World::new(seed)
+        };
         for _ in 0..10 {
             w.settle();
             let (node, place) = (NODES[w.below(3)], w.up.clone());
-            let target = LockTarget { object: ObjectId::Inode(w.below(3) as u64), space: LockSpace::Record };
+            let target = LockTarget {
+                object: ObjectId::Inode(w.below(3) as u64),
+                space: LockSpace::Record,
+            };
             for other in NODES {
                 for owner in 0..2 {
-                    w.ask(other, target, owner, LockRange::ALL, LockRequest::Unlock, &place);
+                    w.ask(
+                        other,
+                        target,
+                        owner,
+                        LockRange::ALL,
+                        LockRequest::Unlock,
+                        &place,
+                    );
                 }
             }
             for at in 0..5 + w.below(3) as u64 {
                 w.drain();
-                let lock = LockRequest::Lock { kind: LockKind::Write, pid: 1, wait: Wait::No };
-                w.ask(node, target, at % 2, LockRange { start: at, end: at }, lock, &place);
+                let lock = LockRequest::Lock {
+                    kind: LockKind::Write,
+                    pid: 1,
+                    wait: Wait::No,
+                };
+                w.ask(
+                    node,
+                    target,
+                    at % 2,
+                    LockRange { start: at, end: at },
+                    lock,
+                    &place,
+                );
             }
             (0..150).for_each(|_| w.step());
             w.up.clone().into_keys().for_each(|node| w.adopt(node));
@@ -366,7 +532,9 @@ mod tests {
 
     #[test]
     fn a_forgetful_borrower_is_found() {
-        assert!((1..=20).any(|seed| std::panic::catch_unwind(|| run_with_loans(seed, true)).is_err()));
+        assert!(
+            (1..=20).any(|seed| std::panic::catch_unwind(|| run_with_loans(seed, true)).is_err())
+        );
     }
 
     #[test]
@@ -402,7 +570,10 @@ mod tests {
             w.settle();
             granted += w.granted;
         }
-        assert!(granted > 10_000, "the schedule grants too few locks: {granted}");
+        assert!(
+            granted > 10_000,
+            "the schedule grants too few locks: {granted}"
+        );
     }
 
     #[test]

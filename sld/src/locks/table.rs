@@ -1,7 +1,8 @@
 //! The byte-range locks of one object in one space, with the semantics of POSIX record locks. Pure.
 //!
-//! An owner's locks never conflict with each other. A new lock replaces the overlapping parts of the old ones, and splits or
-//! merges them. A flock is a lock on the whole range, in a table of its own.
+//! An owner's locks never conflict with each other. A new lock replaces the overlapping parts of
+//! the old ones, and splits or merges them. A flock is a lock on the whole range, in a table of its
+//! own.
 //!
 //! Invariants:
 //! - The ranges of one owner do not overlap, and touching ranges of one owner and kind are merged.
@@ -21,7 +22,8 @@ pub enum LockKind {
     Write,
 }
 
-/// Bytes `start..=end` of a file. `end` is `u64::MAX` for a lock up to the end of the file, however much it grows.
+/// Bytes `start..=end` of a file. `end` is `u64::MAX` for a lock up to the end of the file, however
+/// much it grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockRange {
     /// The first byte.
@@ -32,7 +34,10 @@ pub struct LockRange {
 
 impl LockRange {
     /// Every byte.
-    pub const ALL: LockRange = LockRange { start: 0, end: u64::MAX };
+    pub const ALL: LockRange = LockRange {
+        start: 0,
+        end: u64::MAX,
+    };
 
     /// Whether the two ranges have a byte in common.
     pub fn overlaps(self, other: LockRange) -> bool {
@@ -41,7 +46,9 @@ impl LockRange {
 
     /// Whether the ranges overlap, or one begins directly after the other.
     fn touches(self, other: LockRange) -> bool {
-        self.overlaps(other) || self.end.checked_add(1) == Some(other.start) || other.end.checked_add(1) == Some(self.start)
+        self.overlaps(other)
+            || self.end.checked_add(1) == Some(other.start)
+            || other.end.checked_add(1) == Some(self.start)
     }
 }
 
@@ -87,10 +94,18 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
     }
 
     /// All locks that keep `owner` from taking this one.
-    pub fn conflicts(&self, owner: &O, range: LockRange, kind: LockKind) -> impl Iterator<Item = &HeldLock<O>> + use<'_, O> {
+    pub fn conflicts(
+        &self,
+        owner: &O,
+        range: LockRange,
+        kind: LockKind,
+    ) -> impl Iterator<Item = &HeldLock<O>> + use<'_, O> {
         let owner = owner.clone();
         let excludes = move |h: &&HeldLock<O>| kind == LockKind::Write || h.kind == LockKind::Write;
-        self.held.iter().filter(move |h| h.owner != owner && h.range.overlaps(range)).filter(excludes)
+        self.held
+            .iter()
+            .filter(move |h| h.owner != owner && h.range.overlaps(range))
+            .filter(excludes)
     }
 
     /// Takes a lock that does not conflict. It replaces the owner's previous locks on these bytes.
@@ -98,16 +113,26 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
     /// # Panics
     /// If the lock conflicts. Callers must check with `conflict` first.
     pub fn lock(&mut self, lock: HeldLock<O>) {
-        assert!(self.conflict(&lock.owner, lock.range, lock.kind).is_none(), "a lock was granted over another owner's");
+        assert!(
+            self.conflict(&lock.owner, lock.range, lock.kind).is_none(),
+            "a lock was granted over another owner's"
+        );
         self.unlock(&lock.owner, lock.range);
         let mut merged = lock;
-        let at = self.held.partition_point(|h| (&h.owner, h.range) < (&merged.owner, merged.range));
-        let joins = |h: &HeldLock<O>| h.owner == merged.owner && h.kind == merged.kind && h.range.touches(merged.range);
-        let before = at.checked_sub(1).filter(|before| joins(&self.held[*before]));
+        let at = self
+            .held
+            .partition_point(|h| (&h.owner, h.range) < (&merged.owner, merged.range));
+        let joins = |h: &HeldLock<O>| {
+            h.owner == merged.owner && h.kind == merged.kind && h.range.touches(merged.range)
+        };
+        let before = at
+            .checked_sub(1)
+            .filter(|before| joins(&self.held[*before]));
         let behind = self.held.get(at).filter(|h| joins(h)).map(|h| h.range.end);
         let first = before.unwrap_or(at);
         let end = at + usize::from(behind.is_some());
-        merged.range.start = before.map_or(merged.range.start, |before| self.held[before].range.start);
+        merged.range.start =
+            before.map_or(merged.range.start, |before| self.held[before].range.start);
         merged.range.end = behind.unwrap_or(merged.range.end);
         self.held.splice(first..end, [merged]);
     }
@@ -115,17 +140,34 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
     /// Releases the owner's locks on these bytes. Returns whether it held any.
     pub fn unlock(&mut self, owner: &O, range: LockRange) -> bool {
         // The locks of one owner do not overlap, so they end in the order in which they begin.
-        let first = self.held.partition_point(|h| (&h.owner, h.range.end) < (owner, range.start));
-        let count = self.held[first..].partition_point(|h| h.owner == *owner && h.range.start <= range.end);
+        let first = self
+            .held
+            .partition_point(|h| (&h.owner, h.range.end) < (owner, range.start));
+        let count =
+            self.held[first..].partition_point(|h| h.owner == *owner && h.range.start <= range.end);
         if count == 0 {
             return false;
         }
-        let (head, tail) = (self.held[first].clone(), self.held[first + count - 1].clone());
-        let left = (head.range.start < range.start)
-            .then(|| HeldLock { range: LockRange { start: head.range.start, end: range.start - 1 }, ..head });
-        let right = (tail.range.end > range.end)
-            .then(|| HeldLock { range: LockRange { start: range.end + 1, end: tail.range.end }, ..tail });
-        self.held.splice(first..first + count, left.into_iter().chain(right));
+        let (head, tail) = (
+            self.held[first].clone(),
+            self.held[first + count - 1].clone(),
+        );
+        let left = (head.range.start < range.start).then(|| HeldLock {
+            range: LockRange {
+                start: head.range.start,
+                end: range.start - 1,
+            },
+            ..head
+        });
+        let right = (tail.range.end > range.end).then(|| HeldLock {
+            range: LockRange {
+                start: range.end + 1,
+                end: tail.range.end,
+            },
+            ..tail
+        });
+        self.held
+            .splice(first..first + count, left.into_iter().chain(right));
         true
     }
 
@@ -136,7 +178,10 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
             .iter()
             .filter(|h| h.owner == *owner && h.kind == LockKind::Write && h.range.overlaps(range))
             .map(|h| HeldLock {
-                range: LockRange { start: h.range.start.max(range.start), end: h.range.end.min(range.end) },
+                range: LockRange {
+                    start: h.range.start.max(range.start),
+                    end: h.range.end.min(range.end),
+                },
                 kind: LockKind::Read,
                 ..h.clone()
             })
@@ -153,10 +198,19 @@ impl<O: Clone + Eq + Ord> LockTable<O> {
             assert!(a.range.start <= a.range.end, "an empty range is locked");
             for b in &self.held[i + 1..] {
                 if a.owner == b.owner {
-                    assert!(!a.range.overlaps(b.range), "an owner holds the same byte twice");
-                    assert!(a.kind != b.kind || !a.range.touches(b.range), "touching locks were not merged");
+                    assert!(
+                        !a.range.overlaps(b.range),
+                        "an owner holds the same byte twice"
+                    );
+                    assert!(
+                        a.kind != b.kind || !a.range.touches(b.range),
+                        "touching locks were not merged"
+                    );
                 } else if a.range.overlaps(b.range) {
-                    assert!(a.kind == LockKind::Read && b.kind == LockKind::Read, "conflicting locks are held");
+                    assert!(
+                        a.kind == LockKind::Read && b.kind == LockKind::Read,
+                        "conflicting locks are held"
+                    );
                 }
             }
         }
@@ -198,17 +252,32 @@ mod tests {
                 let owner = usize::try_from(next(3)).unwrap();
                 let a = next(16);
                 let b = next(16);
-                let range = LockRange { start: a.min(b), end: a.max(b) };
+                let range = LockRange {
+                    start: a.min(b),
+                    end: a.max(b),
+                };
                 match next(3) {
                     0 => {
                         table.unlock(&owner, range);
                         model.set(owner, range, None);
                     }
                     k => {
-                        let kind = if k == 1 { LockKind::Read } else { LockKind::Write };
-                        assert_eq!(table.conflict(&owner, range, kind).is_some(), model.conflicts(owner, range, kind));
+                        let kind = if k == 1 {
+                            LockKind::Read
+                        } else {
+                            LockKind::Write
+                        };
+                        assert_eq!(
+                            table.conflict(&owner, range, kind).is_some(),
+                            model.conflicts(owner, range, kind)
+                        );
                         if !model.conflicts(owner, range, kind) {
-                            table.lock(HeldLock { owner, range, kind, pid: 1 });
+                            table.lock(HeldLock {
+                                owner,
+                                range,
+                                kind,
+                                pid: 1,
+                            });
                             model.set(owner, range, Some(kind));
                         }
                     }
@@ -216,9 +285,17 @@ mod tests {
                 table.check_invariants();
                 for o in 0..3 {
                     for byte in 0..16u64 {
-                        let here =
-                            table.held().iter().find(|h| h.owner == o && h.range.overlaps(LockRange { start: byte, end: byte }));
-                        assert_eq!(here.map(|h| h.kind), model.0[o][usize::try_from(byte).unwrap()]);
+                        let here = table.held().iter().find(|h| {
+                            h.owner == o
+                                && h.range.overlaps(LockRange {
+                                    start: byte,
+                                    end: byte,
+                                })
+                        });
+                        assert_eq!(
+                            here.map(|h| h.kind),
+                            model.0[o][usize::try_from(byte).unwrap()]
+                        );
                     }
                 }
             }
@@ -228,10 +305,44 @@ mod tests {
     #[test]
     fn locks_to_the_end_do_not_overflow() {
         let mut t = LockTable::default();
-        t.lock(HeldLock { owner: 1, range: LockRange::ALL, kind: LockKind::Write, pid: 1 });
-        assert!(t.conflict(&2, LockRange { start: u64::MAX, end: u64::MAX }, LockKind::Read).is_some());
-        t.unlock(&1, LockRange { start: 10, end: u64::MAX });
-        assert!(t.conflict(&2, LockRange { start: 10, end: u64::MAX }, LockKind::Write).is_none());
-        assert!(t.conflict(&2, LockRange { start: 9, end: 9 }, LockKind::Write).is_some());
+        t.lock(HeldLock {
+            owner: 1,
+            range: LockRange::ALL,
+            kind: LockKind::Write,
+            pid: 1,
+        });
+        assert!(
+            t.conflict(
+                &2,
+                LockRange {
+                    start: u64::MAX,
+                    end: u64::MAX
+                },
+                LockKind::Read
+            )
+            .is_some()
+        );
+        t.unlock(
+            &1,
+            LockRange {
+                start: 10,
+                end: u64::MAX,
+            },
+        );
+        assert!(
+            t.conflict(
+                &2,
+                LockRange {
+                    start: 10,
+                    end: u64::MAX
+                },
+                LockKind::Write
+            )
+            .is_none()
+        );
+        assert!(
+            t.conflict(&2, LockRange { start: 9, end: 9 }, LockKind::Write)
+                .is_some()
+        );
     }
 }

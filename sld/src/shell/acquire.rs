@@ -22,7 +22,9 @@ impl Drop for Held {
         if !self.held.is_empty() {
             self.node.step(|t, now, step| {
                 t.with(now, step, |h, out| {
-                    self.held.iter().for_each(|(object, mode)| h.done(self.generation, *object, *mode, out))
+                    self.held
+                        .iter()
+                        .for_each(|(object, mode)| h.done(self.generation, *object, *mode, out))
                 });
             });
         }
@@ -39,7 +41,11 @@ pub(super) fn sorted(wants: &[Want]) -> Wants {
 impl PulsarDisk {
     /// Whether this handle may use the tokens and blocks that the node has in memory.
     pub(super) fn trusts_memory(&self) -> bool {
-        if self.purpose == Purpose::LastKnown { !self.shared.node.is_stopped() } else { self.shared.node.serving() }
+        if self.purpose == Purpose::LastKnown {
+            !self.shared.node.is_stopped()
+        } else {
+            self.shared.node.serving()
+        }
     }
 
     pub(super) fn try_tokens(&self, wants: &[Want]) -> Option<TokenSet> {
@@ -47,18 +53,28 @@ impl PulsarDisk {
             return None;
         }
         let generation = self.shared.node.look_state(|s| {
-            (s.absence.is_none() && s.tokens.holder.try_acquire(wants)).then(|| self.begin_use(&mut s.tokens, wants))
+            (s.absence.is_none() && s.tokens.holder.try_acquire(wants))
+                .then(|| self.begin_use(&mut s.tokens, wants))
         })?;
-        Some(TokenSet::new(Held { node: self.shared.node.clone(), generation, held: Wants::from_slice(wants) }))
+        Some(TokenSet::new(Held {
+            node: self.shared.node.clone(),
+            generation,
+            held: Wants::from_slice(wants),
+        }))
     }
 
-    /// Waits for sorted tokens of one generation. Returns `None` if this handle may not use them by then.
+    /// Waits for sorted tokens of one generation. Returns `None` if this handle may not use them by
+    /// then.
     pub(super) async fn wait_tokens(&self, wants: &[Want], generation: u64) -> Option<TokenSet> {
         let node = &self.shared.node;
         if wants.len() > 1 {
             node.step(|t, now, step| t.with(now, step, |h, out| h.ask_together(wants, out)));
         }
-        let mut tokens = Held { node: node.clone(), generation, held: Wants::new() };
+        let mut tokens = Held {
+            node: node.clone(),
+            generation,
+            held: Wants::new(),
+        };
         for &(object, mode) in wants {
             node.wait_token(object, mode, generation).await?;
             tokens.held.push((object, mode));
@@ -70,11 +86,16 @@ impl PulsarDisk {
         })
     }
 
-    /// Notes the uses of an operation that has got its tokens. Returns the generation of the tokens.
+    /// Notes the uses of an operation that has got its tokens. Returns the generation of the
+    /// tokens.
     fn begin_use(&self, tokens: &mut Tokens, wants: &[Want]) -> u64 {
         let has_free_reads = self.shared.node.options.planted == Some(Planted::FreeReads);
-        let is_look_up = |mode| self.purpose == Purpose::LookUp || has_free_reads && mode == Mode::Shared;
-        for (object, _) in wants.iter().filter(|(object, mode)| tokens.holder.begins_use(*object, is_look_up(*mode))) {
+        let is_look_up =
+            |mode| self.purpose == Purpose::LookUp || has_free_reads && mode == Mode::Shared;
+        for (object, _) in wants
+            .iter()
+            .filter(|(object, mode)| tokens.holder.begins_use(*object, is_look_up(*mode)))
+        {
             self.shared.node.uses.lock().note(*object);
         }
         tokens.holder.generation()
@@ -83,7 +104,9 @@ impl PulsarDisk {
     /// Whether this handle must leave these objects alone, for the sake of an absent node.
     pub(super) fn gives_way(&self, wants: &[Want]) -> bool {
         self.purpose == Purpose::Upkeep
-            && wants.iter().any(|(object, _)| matches!(object, ObjectId::Inode(_)))
+            && wants
+                .iter()
+                .any(|(object, _)| matches!(object, ObjectId::Inode(_)))
             && self.shared.node.courtesy(Courtesy::is_due)
     }
 }

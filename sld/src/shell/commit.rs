@@ -10,22 +10,33 @@ use smallvec::SmallVec;
 use std::any::Any;
 use std::sync::Arc;
 
-/// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs the disks a flush.
+/// Minimum number of bytes that a commit asks to write when too many are dirty. Each batch costs
+/// the disks a flush.
 const PORTION_BYTES: usize = 1 << 20;
 /// Maximum number of dirty bytes of a file that other nodes watch.
 const WATCHED_BYTES: usize = 8 << 20;
-/// A version of this level ends its object's time slice. Renames between mirrors add levels far faster than a flush removes them.
+/// A version of this level ends its object's time slice. Renames between mirrors add levels far
+/// faster than a flush removes them.
 const TIME_SLICE_DEPTH_MAX: u64 = 5;
 
 fn extent(write: &Write) -> Extent {
-    Extent { start: write.block, len: write.len }
+    Extent {
+        start: write.block,
+        len: write.len,
+    }
 }
 
 impl State {
-    /// A block that a write must not touch. The disks cannot protect a block before they know of its allocation.
+    /// A block that a write must not touch. The disks cannot protect a block before they know of
+    /// its allocation.
     fn foreign_block(&self, write: &Write) -> Option<BlockNo> {
-        let is_foreign = |block: &BlockNo| self.allocator.is_pending(*block) && self.wb.belongs_to_other(write.object, *block);
-        self.wb.touches(extent(write)).then(|| write.blocks().find(is_foreign)).flatten()
+        let is_foreign = |block: &BlockNo| {
+            self.allocator.is_pending(*block) && self.wb.belongs_to_other(write.object, *block)
+        };
+        self.wb
+            .touches(extent(write))
+            .then(|| write.blocks().find(is_foreign))
+            .flatten()
     }
 
     /// Tells cache, losses and allocator about a write that the write-behind is about to get.
@@ -35,10 +46,17 @@ impl State {
             self.commit_barrier.young.add(extent(write));
         }
         for block in write.blocks() {
-            if !self.losses.is_empty() && self.allocator.is_pending(block) && self.wb.newest(block).is_none() {
+            if !self.losses.is_empty()
+                && self.allocator.is_pending(block)
+                && self.wb.newest(block).is_none()
+            {
                 self.losses.renewed(block);
             }
-            if write.content == Content::Free { self.allocator.leaves(block) } else { self.allocator.stays(block) }
+            if write.content == Content::Free {
+                self.allocator.leaves(block)
+            } else {
+                self.allocator.stays(block)
+            }
         }
     }
 }
@@ -54,9 +72,13 @@ impl DiskShared {
             cache_space.as_mut().enable();
             {
                 let mut state = self.state.lock();
-                let max = state.commit_barrier.narrowing.limit(self.node.options.dirty_bytes, self.node.cluster.now());
+                let max = state
+                    .commit_barrier
+                    .narrowing
+                    .limit(self.node.options.dirty_bytes, self.node.cluster.now());
                 let is_full = |file: &ObjectId| {
-                    state.wb.bytes_of(*file) >= WATCHED_BYTES && state.handovers.is_watched(*file, self.node.cluster.now())
+                    state.wb.bytes_of(*file) >= WATCHED_BYTES
+                        && state.handovers.is_watched(*file, self.node.cluster.now())
                 };
                 match file.filter(is_full) {
                     Some(file) => state.wb.want_object(file),
@@ -69,23 +91,42 @@ impl DiskShared {
         }
     }
 
-    pub(super) fn commit(self: &Arc<Self>, mut operation: Operation, call: Option<&dyn Any>) -> Result<(), DiskError> {
+    pub(super) fn commit(
+        self: &Arc<Self>,
+        mut operation: Operation,
+        call: Option<&dyn Any>,
+    ) -> Result<(), DiskError> {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
         }
         let mut wanted = SmallVec::<[ObjectId; 2]>::new();
         let (generation, incarnation, is_held, stamped) = self.node.look(|t| {
             let mut stamped = None;
-            for write in operation.writes.iter_mut().filter(|w| w.class == WriteClass::Times && !t.holder.is_stamped(w.object)) {
+            for write in operation
+                .writes
+                .iter_mut()
+                .filter(|w| w.class == WriteClass::Times && !t.holder.is_stamped(w.object))
+            {
                 (write.class, stamped) = (WriteClass::Metadata, Some(write.object));
             }
             let mut objects = operation.writes.chunk_by(|a, b| a.object == b.object);
-            let is_held = objects.all(|writes| t.holder.writes(writes[0].object, writes[0].class.is_essential()));
+            let is_held = objects.all(|writes| {
+                t.holder
+                    .writes(writes[0].object, writes[0].class.is_essential())
+            });
             let hides_overwrites = self.node.options.planted == Some(Planted::HidesOverwrites);
-            for write in operation.writes.iter().filter(|w| !(hides_overwrites && w.class == WriteClass::OverwrittenData)) {
-                t.holder.writes_blocks(write.object, extent(write), write.content == Content::Free);
+            for write in operation
+                .writes
+                .iter()
+                .filter(|w| !(hides_overwrites && w.class == WriteClass::OverwrittenData))
+            {
+                t.holder
+                    .writes_blocks(write.object, extent(write), write.content == Content::Free);
             }
-            let objects = operation.writes.chunk_by(|a, b| a.object == b.object).map(|writes| writes[0].object);
+            let objects = operation
+                .writes
+                .chunk_by(|a, b| a.object == b.object)
+                .map(|writes| writes[0].object);
             wanted.extend(objects.filter(|object| t.holder.is_wanted(*object)));
             (t.holder.generation(), t.incarnation(), is_held, stamped)
         });
@@ -103,44 +144,83 @@ impl DiskShared {
             if !state.commit_barrier.passes(operation.revision) {
                 return Err(DiskError::Outdated(Box::new(operation)));
             }
-            if let Some(block) = operation.writes.iter().find_map(|write| state.foreign_block(write)) {
+            if let Some(block) = operation
+                .writes
+                .iter()
+                .find_map(|write| state.foreign_block(write))
+            {
                 return Err(DiskError::Corrupt(block));
             }
-            let overwrites = operation.writes.iter().filter(|w| w.class == WriteClass::OverwrittenData && w.len < crate::RUN_MIN);
-            let vouched = overwrites.flat_map(|w| w.blocks().filter(|block| state.cache.vouches(w.object, *block)));
+            let overwrites = operation
+                .writes
+                .iter()
+                .filter(|w| w.class == WriteClass::OverwrittenData && w.len < crate::RUN_MIN);
+            let vouched = overwrites.flat_map(|w| {
+                w.blocks()
+                    .filter(|block| state.cache.vouches(w.object, *block))
+            });
             let vouched: SmallVec<[BlockNo; 4]> = vouched.collect();
-            operation.writes.iter().for_each(|write| state.prepare(write));
+            operation
+                .writes
+                .iter()
+                .for_each(|write| state.prepare(write));
             let extents: SmallVec<[Extent; 4]> = operation.writes.iter().map(extent).collect();
-            let mut changed: Vec<ObjectId> =
-                operation.writes.iter().filter(|w| w.class.is_essential()).map(|w| w.object).collect();
+            let mut changed: Vec<ObjectId> = operation
+                .writes
+                .iter()
+                .filter(|w| w.class.is_essential())
+                .map(|w| w.object)
+                .collect();
             changed.dedup();
             let (allocator, before) = (&state.allocator, state.wb.dirty_bytes());
-            let settled = state.wb.commit_vouched(now, operation, |b| allocator.is_pending(b), &vouched);
+            let settled =
+                state
+                    .wb
+                    .commit_vouched(now, operation, |b| allocator.is_pending(b), &vouched);
             if let Some(upcalls) = self.upcalls.get() {
                 upcalls.committed(&changed, CommitMark(state.wb.last_id().0), call);
             }
             wanted.retain(|object| state.wb.depth_of(*object) >= TIME_SLICE_DEPTH_MAX);
             self.tell_unsaved(state, &changed, true);
             self.tell_unsaved(state, &settled.saved, false);
-            extents.iter().flat_map(|extent| extent.blocks()).for_each(|block| state.allocator.wrote(block, &mut outcome));
-            // Each commit asks for a little, so that it holds the lock only briefly. That is more than the commit adds,
-            // so it is enough.
+            extents
+                .iter()
+                .flat_map(|extent| extent.blocks())
+                .for_each(|block| state.allocator.wrote(block, &mut outcome));
+            // Each commit asks for a little, so that it holds the lock only briefly. That is more
+            // than the commit adds, so it is enough.
             let (max, unwanted) = (self.node.options.dirty_bytes, state.wb.unwanted_bytes());
-            let (is_due, added) = (unwanted > max / 4, state.wb.dirty_bytes().saturating_sub(before));
+            let (is_due, added) = (
+                unwanted > max / 4,
+                state.wb.dirty_bytes().saturating_sub(before),
+            );
             state.commit_barrier.narrowing.add(added);
             if is_due {
                 let portion = (4 * added).max(PORTION_BYTES);
-                state.wb.want_old(Instant(0), 0, (max / 8).max(unwanted.saturating_sub(portion)));
+                state.wb.want_old(
+                    Instant(0),
+                    0,
+                    (max / 8).max(unwanted.saturating_sub(portion)),
+                );
             }
-            for wake in settled.flushed.iter().filter_map(|flush| state.flushes.remove(flush)) {
+            for wake in settled
+                .flushed
+                .iter()
+                .filter_map(|flush| state.flushes.remove(flush))
+            {
                 let _ = wake.send(());
             }
-            (settled.freed, is_due || (extents.iter().any(|extent| extent.len > 1) && state.wb.has_queued()))
+            (
+                settled.freed,
+                is_due || (extents.iter().any(|extent| extent.len > 1) && state.wb.has_queued()),
+            )
         };
         if let Some(object) = stamped {
             self.node.look(|t| t.holder.stamp(object, generation));
         }
-        wanted.into_iter().for_each(|object| self.node.look(|t| t.holder.end_time_slice(object)));
+        wanted
+            .into_iter()
+            .for_each(|object| self.node.look(|t| t.holder.end_time_slice(object)));
         if kick {
             self.kick.notify_one();
         }

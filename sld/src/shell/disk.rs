@@ -1,6 +1,7 @@
 //! The state of one file system's shared logical disk on this node.
 //!
-//! One mutex guards write-behind, cache and allocator together, and a commit is one short section under it.
+//! One mutex guards write-behind, cache and allocator together, and a commit is one short section
+//! under it.
 
 use super::fetch::Fetched;
 use super::handover::Handovers;
@@ -36,9 +37,11 @@ pub(super) struct State {
     pub(super) writing: usize,
     /// The incarnation that may write the versions.
     pub(super) incarnation: Incarnation,
-    /// Set from the node's departure until its return has sorted the versions out. It has the uses of the former regions.
+    /// Set from the node's departure until its return has sorted the versions out. It has the uses
+    /// of the former regions.
     pub(super) parked: Option<VecMap<RegionId, Use>>,
-    /// The parked inodes whose frees have reached the disks. Nobody misses the rest of their changes.
+    /// The parked inodes whose frees have reached the disks. Nobody misses the rest of their
+    /// changes.
     pub(super) removed: BTreeSet<ObjectId>,
     /// The mirrors that wait for a repair, each with the epoch of its revert.
     pub(super) reverts: VecSet<(MirrorId, cluster::Epoch)>,
@@ -58,7 +61,8 @@ pub(super) struct State {
     pub(super) losses: Losses,
     /// Number of losses that the upcall `lost` has not reported to the file system yet.
     pub(super) untold: u32,
-    /// Flushes that have failed, or had nothing left to do. Their callers continue once the upcalls were made.
+    /// Flushes that have failed, or had nothing left to do. Their callers continue once the upcalls
+    /// were made.
     pub(super) broken: Vec<oneshot::Sender<()>>,
     pub(super) usage: Usage,
     /// The time at which `usage` expires.
@@ -155,7 +159,8 @@ impl DiskShared {
         disk
     }
 
-    /// Handles blocks that are free again. No node may have a token on them as inodes when they are allocated again.
+    /// Handles blocks that are free again. No node may have a token on them as inodes when they are
+    /// allocated again.
     pub(super) fn came_back(self: &Arc<Self>, blocks: &[(BlockNo, ObjectId)]) {
         if blocks.is_empty() {
             return;
@@ -165,8 +170,13 @@ impl DiskShared {
             let mut dropped = Vec::new();
             for (b, of) in blocks {
                 let object = ObjectId::Inode(b.pack());
-                // A data block has no such token. If this node has one, the block is already an inode of another node.
-                let token = if *of == object { t.with(now, step, |h, out| h.forget(object, out)) } else { Forgotten::Absent };
+                // A data block has no such token. If this node has one, the block is already an
+                // inode of another node.
+                let token = if *of == object {
+                    t.with(now, step, |h, out| h.forget(object, out))
+                } else {
+                    Forgotten::Absent
+                };
                 let mut state = self.state.lock();
                 state.allocator.freed(*b, token, &mut outcome);
                 if matches!(token, Forgotten::Dropped | Forgotten::Released) {
@@ -178,7 +188,8 @@ impl DiskShared {
         });
         if let Some(upcalls) = self.upcalls.get() {
             for object in dropped {
-                // There is no need to wait. The object no longer exists, and its successor has another generation.
+                // There is no need to wait. The object no longer exists, and its successor has
+                // another generation.
                 let _ = upcalls.revoked(object, None);
             }
         }
@@ -201,24 +212,34 @@ impl DiskShared {
         });
     }
 
-    /// Handles a query about an inode that is not held here. Returns false if the answer must wait. Call this under
-    /// the `tokens` lock.
+    /// Handles a query about an inode that is not held here. Returns false if the answer must wait.
+    /// Call this under the `tokens` lock.
     pub(super) fn asked(&self, object: ObjectId, question: Question) -> bool {
-        let ObjectId::Inode(packed) = object else { return true };
-        self.state.lock().allocator.asked(BlockNo::unpack(packed), question)
+        let ObjectId::Inode(packed) = object else {
+            return true;
+        };
+        self.state
+            .lock()
+            .allocator
+            .asked(BlockNo::unpack(packed), question)
     }
 
-    /// Handles the grant of an inode's token whose region is leased here. Call this under the `tokens` lock.
+    /// Handles the grant of an inode's token whose region is leased here. Call this under the
+    /// `tokens` lock.
     pub(super) fn known(&self, object: ObjectId) {
         if let ObjectId::Inode(packed) = object {
             self.state.lock().allocator.known(BlockNo::unpack(packed));
         }
     }
 
-    /// Records that no node has a token any more on an inode that was freed. Call this under the `tokens` lock.
+    /// Records that no node has a token any more on an inode that was freed. Call this under the
+    /// `tokens` lock.
     pub(super) fn forgotten(&self, object: ObjectId) {
         if let ObjectId::Inode(packed) = object {
-            self.state.lock().allocator.forgotten(BlockNo::unpack(packed));
+            self.state
+                .lock()
+                .allocator
+                .forgotten(BlockNo::unpack(packed));
         }
     }
 

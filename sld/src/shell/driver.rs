@@ -1,4 +1,5 @@
-//! The task that hands groups to the mirrors. Each disk has only one, because the order of the groups matters.
+//! The task that hands groups to the mirrors. Each disk has only one, because the order of the
+//! groups matters.
 
 use super::disk::{DiskShared, State};
 use crate::api::ObjectId;
@@ -16,7 +17,8 @@ use tokio::task::JoinSet;
 
 /// Interval between checks of the age of dirty blocks.
 pub(super) const AGE_TICK: Duration = Duration::from_millis(250);
-/// Age at which hastened changes are written. With one more tick, they start within a second, and still in large groups.
+/// Age at which hastened changes are written. With one more tick, they start within a second, and
+/// still in large groups.
 const AGE_HASTENED: Duration = Duration::from_millis(700);
 /// Maximum number of bytes older than `age_start` that each check asks to write.
 const AGE_BYTES: usize = 4 << 20;
@@ -37,13 +39,23 @@ impl DiskShared {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut has_ticked = false;
         loop {
-            let pump = if std::mem::take(&mut has_ticked) { WriteBack::overtake } else { WriteBack::pump };
+            let pump = if std::mem::take(&mut has_ticked) {
+                WriteBack::overtake
+            } else {
+                WriteBack::pump
+            };
             let mut questions = Vec::new();
             let (submissions, writer) = {
                 let mut state = self.state.lock();
-                let new = if state.parked.is_none() { pump(&mut state.wb) } else { Vec::new() };
+                let new = if state.parked.is_none() {
+                    pump(&mut state.wb)
+                } else {
+                    Vec::new()
+                };
                 for s in std::mem::take(&mut state.again).into_iter().chain(new) {
-                    questions.extend((!s.claims.is_empty()).then(|| (s.ticket, s.mirror, s.claims.clone())));
+                    questions.extend(
+                        (!s.claims.is_empty()).then(|| (s.ticket, s.mirror, s.claims.clone())),
+                    );
                     state.vetting.push(s);
                 }
                 let ready = state.vetting.take_ready();
@@ -55,9 +67,12 @@ impl DiskShared {
                 groups.spawn(async move { (ticket, Step::Vetted(mirror, answer.await)) });
             }
             for s in submissions {
-                let write = (!s.group.writes.is_empty()).then(|| self.node.mirrors.submit_as(writer, s.mirror, s.group));
+                let write = (!s.group.writes.is_empty())
+                    .then(|| self.node.mirrors.submit_as(writer, s.mirror, s.group));
                 groups.spawn(async move {
-                    let Some(write) = write else { return (s.ticket, Step::Written(Ok(0))) };
+                    let Some(write) = write else {
+                        return (s.ticket, Step::Written(Ok(0)));
+                    };
                     (s.ticket, Step::Written(write.await.map(Version::counter)))
                 });
             }
@@ -88,9 +103,17 @@ impl DiskShared {
         cluster::buffer::trim();
         let mut state = self.state.lock();
         let State { wb, hastened, .. } = &mut *state;
-        wb.want_old((now - AGE_HASTENED).min(*hastened), usize::MAX, o.dirty_bytes / 4);
-        state.wb.want_old(now - o.age_start, AGE_BYTES, o.dirty_bytes / 4);
-        state.wb.want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
+        wb.want_old(
+            (now - AGE_HASTENED).min(*hastened),
+            usize::MAX,
+            o.dirty_bytes / 4,
+        );
+        state
+            .wb
+            .want_old(now - o.age_start, AGE_BYTES, o.dirty_bytes / 4);
+        state
+            .wb
+            .want_old(now - o.age_max, usize::MAX, o.dirty_bytes / 4);
     }
 
     fn advance(self: &Arc<Self>, ticket: Ticket, step: Step) {
@@ -107,7 +130,9 @@ impl DiskShared {
             }
             Step::Written(Ok(counter)) => state.wb.sent(ticket, counter),
             // The node's return decides about the group.
-            Step::Written(Err(MirrorError::Fenced { counter })) => return state.wb.sent(ticket, counter),
+            Step::Written(Err(MirrorError::Fenced { counter })) => {
+                return state.wb.sent(ticket, counter);
+            }
             Step::Vetted(_, Err(MirrorError::Fenced { .. } | MirrorError::Shutdown))
             | Step::Written(Err(MirrorError::Shutdown)) => return,
             Step::Vetted(_, Err(error)) | Step::Written(Err(error)) => {
@@ -116,8 +141,13 @@ impl DiskShared {
             }
         }
         if state.parked.is_none() {
-            // The group's flushes end even if the disks have refused some blocks, so that no revoke waits for ever.
-            state.wb.born(ticket).into_iter().for_each(|born| self.node.calls.done(born));
+            // The group's flushes end even if the disks have refused some blocks, so that no revoke
+            // waits for ever.
+            state
+                .wb
+                .born(ticket)
+                .into_iter()
+                .for_each(|born| self.node.calls.done(born));
             let settled = state.wb.acked(ticket);
             self.settle(state, settled);
         }
@@ -127,14 +157,24 @@ impl DiskShared {
     pub(super) fn settle(self: &Arc<Self>, mut state: MutexGuard<'_, State>, mut settled: Settled) {
         let mut outcome = Outcome::default();
         state.moved = self.node.cluster.now();
-        let lost = Vec::from_iter(settled.lost.iter().map(|(_, object)| *object).collect::<BTreeSet<_>>());
-        self.upcalls.get().filter(|_| !lost.is_empty()).inspect(|upcalls| upcalls.undone(&lost));
+        let lost = Vec::from_iter(
+            settled
+                .lost
+                .iter()
+                .map(|(_, object)| *object)
+                .collect::<BTreeSet<_>>(),
+        );
+        self.upcalls
+            .get()
+            .filter(|_| !lost.is_empty())
+            .inspect(|upcalls| upcalls.undone(&lost));
         self.tell_unsaved(&state, &settled.saved, false);
         state.untold += u32::from(!lost.is_empty());
         state.losses.add(std::mem::take(&mut settled.lost));
         let (freed, wakes) = state.settled(settled, &mut outcome);
         drop(state);
-        // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge that the blocks were ours.
+        // Freed blocks come first. Once a flush ends, tokens may go, and with them the knowledge
+        // that the blocks were ours.
         self.came_back(&freed);
         self.outcome(outcome);
         if !lost.is_empty() {
@@ -146,26 +186,50 @@ impl DiskShared {
         self.cache_space.notify_waiters();
     }
 
-    /// Tells the file system which of these objects are now in the given state. The lock keeps these calls in order.
+    /// Tells the file system which of these objects are now in the given state. The lock keeps
+    /// these calls in order.
     pub(super) fn tell_unsaved(&self, state: &State, objects: &[ObjectId], is_unsaved: bool) {
-        let Some(upcalls) = self.upcalls.get() else { return };
-        for object in objects.iter().filter(|object| state.wb.is_unsaved(**object) == is_unsaved) {
+        let Some(upcalls) = self.upcalls.get() else {
+            return;
+        };
+        for object in objects
+            .iter()
+            .filter(|object| state.wb.is_unsaved(**object) == is_unsaved)
+        {
             upcalls.unsaved(*object, is_unsaved);
         }
     }
 }
 
 impl State {
-    /// Applies the effects of settled versions. Returns the blocks that have come back, and the wakers for the callers of
-    /// flushes that are complete.
-    fn settled(&mut self, settled: Settled, outcome: &mut Outcome) -> (Vec<(BlockNo, ObjectId)>, Vec<oneshot::Sender<()>>) {
+    /// Applies the effects of settled versions. Returns the blocks that have come back, and the
+    /// wakers for the callers of flushes that are complete.
+    fn settled(
+        &mut self,
+        settled: Settled,
+        outcome: &mut Outcome,
+    ) -> (Vec<(BlockNo, ObjectId)>, Vec<oneshot::Sender<()>>) {
         for block in settled.durable {
             self.allocator.durable(block, outcome);
         }
-        settled.kept.into_iter().for_each(|block| self.allocator.stays(block));
-        for (block, object, tag, data) in settled.clean.into_iter().filter(|(_, _, tag, _)| tag.kind != Kind::Kept) {
+        settled
+            .kept
+            .into_iter()
+            .for_each(|block| self.allocator.stays(block));
+        for (block, object, tag, data) in settled
+            .clean
+            .into_iter()
+            .filter(|(_, _, tag, _)| tag.kind != Kind::Kept)
+        {
             self.cache.insert_written(object, block, tag, &data);
         }
-        (settled.freed, settled.flushed.iter().filter_map(|flush| self.flushes.remove(flush)).collect())
+        (
+            settled.freed,
+            settled
+                .flushed
+                .iter()
+                .filter_map(|flush| self.flushes.remove(flush))
+                .collect(),
+        )
     }
 }

@@ -1,13 +1,17 @@
-//! Writes *early data*: blocks for a file whose token this node lacks. `docs/protocol.md` describes the steps.
+//! Writes *early data*: blocks for a file whose token this node lacks. `docs/protocol.md` describes
+//! the steps.
 //!
-//! No pointer leads to these blocks yet, so they look leaked. One token for each file system keeps them apart from the searches for
-//! leaks: each writer holds it shared until its blocks are linked or freed, and a search takes it exclusively.
+//! No pointer leads to these blocks yet, so they look leaked. One token for each file system keeps
+//! them apart from the searches for leaks: each writer holds it shared until its blocks are linked
+//! or freed, and a search takes it exclusively.
 //!
 //! Invariants:
-//! - Early data bypasses the write-behind and the cache. So no flush, no snapshot point and no return waits for it, and its loss
-//!   is none.
-//! - Only its writer changes an early block while that writer has the token. Without the token it neither links nor frees one.
-//! - Early data from before a snapshot point is never linked. Its counter would say that the snapshot sees it.
+//! - Early data bypasses the write-behind and the cache. So no flush, no snapshot point and no
+//!   return waits for it, and its loss is none.
+//! - Only its writer changes an early block while that writer has the token. Without the token it
+//!   neither links nor frees one.
+//! - Early data from before a snapshot point is never linked. Its counter would say that the
+//!   snapshot sees it.
 //!
 //! Excludes: which writes go early, and the link itself (`fs`).
 
@@ -15,7 +19,9 @@ use super::disk::{DiskShared, PulsarDisk, State};
 use super::lease::PATIENCE;
 use super::placing::REST;
 use crate::absence::Planted;
-use crate::api::{Disk, DiskError, EarlyData, EarlyLockout, Extent, Mode, ObjectId, RUN_MAX, TokenSet, Use};
+use crate::api::{
+    Disk, DiskError, EarlyData, EarlyLockout, Extent, Mode, ObjectId, RUN_MAX, TokenSet, Use,
+};
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
 use crate::calls::{self, Cause, waiting_for};
@@ -31,9 +37,11 @@ use std::time::Duration;
 const TASK: u32 = 4;
 /// A writer waits this long for the token. A repair keeps it for minutes.
 const TOKEN_WAIT: Duration = Duration::from_millis(250);
-/// It waits this long in all, so that a stream can still get its region. An overwrite needs no block, and must not wait for the pool.
+/// It waits this long in all, so that a stream can still get its region. An overwrite needs no
+/// block, and must not wait for the pool.
 const BLOCKS_WAIT: Duration = PATIENCE.saturating_mul(2);
-/// Early data needs this many free blocks: 8 MiB. An overwrite has two sets of blocks for a moment, and must not cause an `ENOSPC`.
+/// Early data needs this many free blocks: 8 MiB. An overwrite has two sets of blocks for a moment,
+/// and must not cause an `ENOSPC`.
 const SPACE_MIN: u64 = 8 * RUN_MAX as u64;
 
 /// One use of the token.
@@ -50,10 +58,26 @@ impl Tenure {
     }
 
     /// Sends blocks to the disks, or frees them.
-    fn submit(&self, blocks: Extent, tag: Tag, data: Option<Bytes>) -> BoxFuture<'static, Result<Version, MirrorError>> {
+    fn submit(
+        &self,
+        blocks: Extent,
+        tag: Tag,
+        data: Option<Bytes>,
+    ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         let fresh_data = data.is_some();
-        let group = WriteGroup { writes: vec![BlockWrite { block: blocks.start, len: blocks.len, tag, data }], fresh_data };
-        self.disk.node.mirrors.submit_as(Some(self.incarnation), blocks.start.mirror, group)
+        let group = WriteGroup {
+            writes: vec![BlockWrite {
+                block: blocks.start,
+                len: blocks.len,
+                tag,
+                data,
+            }],
+            fresh_data,
+        };
+        self.disk
+            .node
+            .mirrors
+            .submit_as(Some(self.incarnation), blocks.start.mirror, group)
     }
 
     /// Ends the allocator's wait for some blocks. After a departure it has forgotten them.
@@ -61,7 +85,9 @@ impl Tenure {
         let (mut state, mut outcome) = (self.disk.state.lock(), Outcome::default());
         match (self.lasts(&state), are_free) {
             (true, true) => state.allocator.unalloc(blocks, &mut outcome),
-            (true, false) => blocks.blocks().for_each(|block| state.allocator.durable(block, &mut outcome)),
+            (true, false) => blocks
+                .blocks()
+                .for_each(|block| state.allocator.durable(block, &mut outcome)),
             (false, _) => {}
         }
         drop(state);
@@ -90,12 +116,15 @@ impl EarlyData for Sent {
 
     fn can_link(&self) -> bool {
         let state = self.tenure.disk.state.lock();
-        self.tenure.lasts(&state) && self.since == (state.commit_barrier.snapshots.made, state.revert_count)
+        self.tenure.lasts(&state)
+            && self.since == (state.commit_barrier.snapshots.made, state.revert_count)
     }
 
     fn linked(&self) {
         self.is_linked.store(true, Ordering::Relaxed);
-        self.extents.iter().for_each(|blocks| self.tenure.settle(*blocks, false));
+        self.extents
+            .iter()
+            .for_each(|blocks| self.tenure.settle(*blocks, false));
     }
 }
 
@@ -104,7 +133,11 @@ impl Drop for Sent {
         if *self.is_linked.get_mut() || self.extents.is_empty() {
             return;
         }
-        let (tenure, extents, reverts) = (self.tenure.clone(), std::mem::take(&mut self.extents), self.since.1);
+        let (tenure, extents, reverts) = (
+            self.tenure.clone(),
+            std::mem::take(&mut self.extents),
+            self.since.1,
+        );
         // A mirror keeps the order, so each free also follows data that is still on its way.
         self.tenure.disk.node.spawn(async move {
             for blocks in extents {
@@ -119,35 +152,68 @@ impl Drop for Sent {
 
 impl PulsarDisk {
     async fn tenure(&self, mode: Mode) -> Result<Tenure, DiskError> {
-        let (disk, wanted) = (self.shared.clone(), [(ObjectId::Task(self.shared.fs.0, TASK), mode)]);
+        let (disk, wanted) = (
+            self.shared.clone(),
+            [(ObjectId::Task(self.shared.fs.0, TASK), mode)],
+        );
         loop {
             let generation = disk.node.look(|t| t.holder.generation());
             let token = self.acquire(&wanted).await?;
-            if let Some(incarnation) = disk.node.look(|t| (t.holder.generation() == generation).then(|| t.incarnation())) {
-                return Ok(Tenure { disk, generation, incarnation, _token: token });
+            if let Some(incarnation) = disk
+                .node
+                .look(|t| (t.holder.generation() == generation).then(|| t.incarnation()))
+            {
+                return Ok(Tenure {
+                    disk,
+                    generation,
+                    incarnation,
+                    _token: token,
+                });
             }
         }
     }
 
     pub(super) async fn lockout(&self) -> Result<Box<dyn EarlyLockout>, DiskError> {
         let is_planted = self.shared.node.options.planted == Some(Planted::SearchesWithoutLockout);
-        Ok(Box::new(self.tenure(if is_planted { Mode::Shared } else { Mode::Exclusive }).await?))
+        Ok(Box::new(
+            self.tenure(if is_planted {
+                Mode::Shared
+            } else {
+                Mode::Exclusive
+            })
+            .await?,
+        ))
     }
 
-    pub(super) async fn send(&self, near: BlockNo, tag: Tag, data: Bytes) -> Option<Box<dyn EarlyData>> {
+    pub(super) async fn send(
+        &self,
+        near: BlockNo,
+        tag: Tag,
+        data: Bytes,
+    ) -> Option<Box<dyn EarlyData>> {
         let shared = &self.shared;
         // The collector of an older node does not take the token.
-        if shared.config().level < Level::SHARING || shared.node.cluster.now() < shared.state.lock().early_from {
+        if shared.config().level < Level::SHARING
+            || shared.node.cluster.now() < shared.state.lock().early_from
+        {
             return None;
         }
-        let Ok(Some(sent)) = tokio::time::timeout(BLOCKS_WAIT, self.allocate(near, (data.len() / BLOCK_SIZE) as u32)).await
+        let Ok(Some(sent)) = tokio::time::timeout(
+            BLOCKS_WAIT,
+            self.allocate(near, (data.len() / BLOCK_SIZE) as u32),
+        )
+        .await
         else {
             shared.state.lock().early_from = shared.node.cluster.now() + REST;
             return None;
         };
         let (mut rest, mut done, mut writes) = (data, 0, Vec::new());
         for blocks in &sent.extents {
-            writes.push(sent.tenure.submit(*blocks, tag.nth(done), Some(rest.split_to(blocks.len as usize * BLOCK_SIZE))));
+            writes.push(sent.tenure.submit(
+                *blocks,
+                tag.nth(done),
+                Some(rest.split_to(blocks.len as usize * BLOCK_SIZE)),
+            ));
             done += blocks.len;
         }
         let began = shared.node.cluster.now();
@@ -162,17 +228,32 @@ impl PulsarDisk {
     /// Takes the token, and then the blocks. Returns `None` if either is hard to get.
     async fn allocate(&self, mut near: BlockNo, mut count: u32) -> Option<Sent> {
         let shared = &self.shared;
-        if shared.state.lock().allocator.free() < SPACE_MIN && shared.usage().await.ok()?.available() < SPACE_MIN {
+        if shared.state.lock().allocator.free() < SPACE_MIN
+            && shared.usage().await.ok()?.available() < SPACE_MIN
+        {
             return None;
         }
-        let tenure = Arc::new(tokio::time::timeout(TOKEN_WAIT, self.tenure(Mode::Shared)).await.ok()?.ok()?);
+        let tenure = Arc::new(
+            tokio::time::timeout(TOKEN_WAIT, self.tenure(Mode::Shared))
+                .await
+                .ok()?
+                .ok()?,
+        );
         let since = {
             let state = shared.state.lock();
             (state.commit_barrier.snapshots.made, state.revert_count)
         };
-        let mut sent = Sent { tenure, extents: Vec::new(), since, is_linked: AtomicBool::new(false) };
+        let mut sent = Sent {
+            tenure,
+            extents: Vec::new(),
+            since,
+            is_linked: AtomicBool::new(false),
+        };
         while count > 0 {
-            let blocks = shared.alloc(Goal::Blocks, Use::Data, Some(near), count.min(RUN_MAX)).await.ok()?;
+            let blocks = shared
+                .alloc(Goal::Blocks, Use::Data, Some(near), count.min(RUN_MAX))
+                .await
+                .ok()?;
             if !shared.claim(&sent.tenure, blocks) {
                 self.unalloc(blocks);
                 return None;
@@ -185,7 +266,8 @@ impl PulsarDisk {
 }
 
 impl DiskShared {
-    /// Prepares new blocks for early data, as a commit does for other data. Returns false if the token is gone.
+    /// Prepares new blocks for early data, as a commit does for other data. Returns false if the
+    /// token is gone.
     fn claim(self: &Arc<Self>, tenure: &Tenure, blocks: Extent) -> bool {
         let (mut state, mut outcome) = (self.state.lock(), Outcome::default());
         if !tenure.lasts(&state) {

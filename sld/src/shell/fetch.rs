@@ -33,13 +33,20 @@ pub(super) fn disk_error(error: MirrorError) -> DiskError {
     }
 }
 
-/// Returns the tag and the data that were read for an object, if the block's tag names that object as the owner. A wrong pointer must
-/// not expose data of other objects. (A free block has no owner.)
+/// Returns the tag and the data that were read for an object, if the block's tag names that object
+/// as the owner. A wrong pointer must not expose data of other objects. (A free block has no
+/// owner.)
 fn owned(object: ObjectId, block: BlockNo, read: BlockRead) -> Result<(Tag, Block), DiskError> {
     match object {
-        ObjectId::Inode(number) if !matches!(read.tag.kind, Kind::Free | Kind::Super) && read.tag.owner != number => {
+        ObjectId::Inode(number)
+            if !matches!(read.tag.kind, Kind::Free | Kind::Super) && read.tag.owner != number =>
+        {
             // The block held the object itself, which no longer exists.
-            Err(if block.pack() == number { DiskError::NoSuchBlock(block) } else { DiskError::Corrupt(block) })
+            Err(if block.pack() == number {
+                DiskError::NoSuchBlock(block)
+            } else {
+                DiskError::Corrupt(block)
+            })
         }
         _ => Ok((read.tag, read.data)),
     }
@@ -51,18 +58,45 @@ fn can_exist(block: BlockNo) -> bool {
 }
 
 impl State {
-    /// Begins fetches for those blocks that are neither in memory nor on their way, but for at most `most` of them.
-    fn begin_fetches(&mut self, blocks: impl Iterator<Item = (ObjectId, BlockNo)>, most: usize) -> Vec<Fetch> {
-        let is_missing =
-            |(object, block): &(_, _)| !self.cache.has(*object, *block) && self.wb.newest_for(*object, *block).is_none();
-        let mut missing: Vec<_> = blocks.filter(is_missing).take(most).map(|(object, block)| (block, object)).collect();
+    /// Begins fetches for those blocks that are neither in memory nor on their way, but for at most
+    /// `most` of them.
+    fn begin_fetches(
+        &mut self,
+        blocks: impl Iterator<Item = (ObjectId, BlockNo)>,
+        most: usize,
+    ) -> Vec<Fetch> {
+        let is_missing = |(object, block): &(_, _)| {
+            !self.cache.has(*object, *block) && self.wb.newest_for(*object, *block).is_none()
+        };
+        let mut missing: Vec<_> = blocks
+            .filter(is_missing)
+            .take(most)
+            .map(|(object, block)| (block, object))
+            .collect();
         // A hard disk reads sorted blocks without a seek for each.
         missing.sort_unstable();
         missing.dedup();
-        let follows = |a: &(BlockNo, ObjectId), b: &(BlockNo, ObjectId)| (Extent { start: a.0, len: 1 }.end(), a.1) == *b;
-        let runs = missing.chunk_by(follows).flat_map(|run| run.chunks(RUN_MAX as usize));
-        let runs = runs.map(|run| (run[0].1, Extent { start: run[0].0, len: run.len() as u32 }));
-        runs.map(|(object, blocks)| Fetch { object, blocks, id: self.cache.begin(object, blocks) }).collect()
+        let follows = |a: &(BlockNo, ObjectId), b: &(BlockNo, ObjectId)| {
+            (Extent { start: a.0, len: 1 }.end(), a.1) == *b
+        };
+        let runs = missing
+            .chunk_by(follows)
+            .flat_map(|run| run.chunks(RUN_MAX as usize));
+        let runs = runs.map(|run| {
+            (
+                run[0].1,
+                Extent {
+                    start: run[0].0,
+                    len: run.len() as u32,
+                },
+            )
+        });
+        runs.map(|(object, blocks)| Fetch {
+            object,
+            blocks,
+            id: self.cache.begin(object, blocks),
+        })
+        .collect()
     }
 }
 
@@ -73,9 +107,9 @@ impl DiskShared {
         while let Some(first) = fetches.next() {
             let (mirror, mut count) = (first.blocks.start.mirror, first.blocks.len);
             let mut request = vec![first];
-            while let Some(next) =
-                fetches.next_if(|next| next.blocks.start.mirror == mirror && count + next.blocks.len <= RUN_MAX)
-            {
+            while let Some(next) = fetches.next_if(|next| {
+                next.blocks.start.mirror == mirror && count + next.blocks.len <= RUN_MAX
+            }) {
                 count += next.blocks.len;
                 request.push(next);
             }
@@ -85,13 +119,34 @@ impl DiskShared {
 
     async fn fetch(self: Arc<Self>, request: Vec<Fetch>) {
         let (_running, began) = (meters::FETCH.begin(), self.node.cluster.now());
-        let mut reads = self.read_stored(request.iter().flat_map(|fetch| fetch.blocks.blocks()).collect()).await.into_iter();
+        let mut reads = self
+            .read_stored(
+                request
+                    .iter()
+                    .flat_map(|fetch| fetch.blocks.blocks())
+                    .collect(),
+            )
+            .await
+            .into_iter();
         self.node.calls.done(began);
         for Fetch { object, blocks, id } in request {
-            let results: Results = blocks.blocks().zip(&mut reads).map(|(block, read)| owned(object, block, read?)).collect();
-            let good: Vec<_> = results.iter().map_while(|result| result.as_ref().ok().cloned()).collect();
-            let waiters = self.state.lock().cache.fetched(object, blocks.start, id, &good);
-            waiters.into_iter().for_each(|waiter| drop(waiter.send(results.clone())));
+            let results: Results = blocks
+                .blocks()
+                .zip(&mut reads)
+                .map(|(block, read)| owned(object, block, read?))
+                .collect();
+            let good: Vec<_> = results
+                .iter()
+                .map_while(|result| result.as_ref().ok().cloned())
+                .collect();
+            let waiters = self
+                .state
+                .lock()
+                .cache
+                .fetched(object, blocks.start, id, &good);
+            waiters
+                .into_iter()
+                .for_each(|waiter| drop(waiter.send(results.clone())));
         }
     }
 
@@ -106,20 +161,31 @@ impl DiskShared {
         let mut reads = Vec::with_capacity(blocks.len());
         for block in blocks {
             let one = self.node.mirrors.read(vec![block]).await;
-            reads.push(one.map_err(disk_error).and_then(|mut one| one.pop().ok_or(DiskError::NoSuchBlock(block))));
+            reads.push(
+                one.map_err(disk_error)
+                    .and_then(|mut one| one.pop().ok_or(DiskError::NoSuchBlock(block))),
+            );
         }
         reads
     }
 
-    pub(super) async fn read_many(self: &Arc<Self>, object: ObjectId, blocks: &[BlockNo]) -> Result<Vec<Block>, DiskError> {
+    pub(super) async fn read_many(
+        self: &Arc<Self>,
+        object: ObjectId,
+        blocks: &[BlockNo],
+    ) -> Result<Vec<Block>, DiskError> {
         if let Some(block) = blocks.iter().find(|block| !can_exist(**block)) {
             return Err(DiskError::NoSuchBlock(*block));
         }
         let mut found: Vec<Option<Block>> = vec![None; blocks.len()];
         loop {
             self.node.wait_serving().await?;
-            // An operation that began before the node was cut off must not mix old data with current data.
-            if self.node.look(|t| t.holder.zombies() && t.holder.held(object).is_none()) {
+            // An operation that began before the node was cut off must not mix old data with
+            // current data.
+            if self
+                .node
+                .look(|t| t.holder.zombies() && t.holder.held(object).is_none())
+            {
                 return Err(DiskError::Lost);
             }
             // Each wait has the blocks of its fetch, and the places in `found` that it fills.
@@ -127,14 +193,23 @@ impl DiskShared {
             let mut again = false;
             let fetches = {
                 let mut state = self.state.lock();
-                for (found, block) in found.iter_mut().zip(blocks).filter(|(found, _)| found.is_none()) {
+                for (found, block) in found
+                    .iter_mut()
+                    .zip(blocks)
+                    .filter(|(found, _)| found.is_none())
+                {
                     *found = state.local(object, *block);
                 }
                 let missing = || (0..blocks.len()).filter(|i| found[*i].is_none());
-                let fetches = state.begin_fetches(missing().map(|i| (object, blocks[i])), usize::MAX);
+                let fetches =
+                    state.begin_fetches(missing().map(|i| (object, blocks[i])), usize::MAX);
                 for i in missing() {
                     match waits.last_mut() {
-                        Some((fetch, places, _)) if (fetch.start..fetch.end()).contains(&blocks[i]) => places.push(i),
+                        Some((fetch, places, _))
+                            if (fetch.start..fetch.end()).contains(&blocks[i]) =>
+                        {
+                            places.push(i)
+                        }
                         _ => {
                             let (tx, rx) = oneshot::channel();
                             let fetch = state.cache.join(object, blocks[i], || tx);
@@ -155,7 +230,11 @@ impl DiskShared {
                 calls::step();
                 self.state.lock().cache.delivered(fetch.start, places.len());
                 for i in places {
-                    found[i] = Some(results[(blocks[i].index - fetch.start.index) as usize].clone()?.1);
+                    found[i] = Some(
+                        results[(blocks[i].index - fetch.start.index) as usize]
+                            .clone()?
+                            .1,
+                    );
                 }
             }
             if self.node.is_stopped() {
@@ -171,12 +250,24 @@ impl DiskShared {
         if !self.node.serving() {
             return;
         }
-        // The caller may not use the tokens. Their lock ensures that none leaves before the cache knows of the fetches.
+        // The caller may not use the tokens. Their lock ensures that none leaves before the cache
+        // knows of the fetches.
         let fetches = self.node.look(|t| {
             let mut state = self.state.lock();
-            let cache_space = self.node.options.read_ahead_blocks.saturating_sub(state.cache.fetching());
-            let held = blocks.chunk_by(|a, b| a.0 == b.0).filter(|of_one| t.holder.held(of_one[0].0).is_some());
-            state.begin_fetches(held.flatten().copied().filter(|(_, block)| can_exist(*block)), cache_space)
+            let cache_space = self
+                .node
+                .options
+                .read_ahead_blocks
+                .saturating_sub(state.cache.fetching());
+            let held = blocks
+                .chunk_by(|a, b| a.0 == b.0)
+                .filter(|of_one| t.holder.held(of_one[0].0).is_some());
+            state.begin_fetches(
+                held.flatten()
+                    .copied()
+                    .filter(|(_, block)| can_exist(*block)),
+                cache_space,
+            )
         });
         self.start_fetches(fetches);
     }

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 impl DiskShared {
-    /// Runs `act` once the file system knows of all losses. A caller that learns of a loss, or that data is durable, then
-    /// asks the file system who else must get an error.
+    /// Runs `act` once the file system knows of all losses. A caller that learns of a loss, or that
+    /// data is durable, then asks the file system who else must get an error.
     async fn when_told<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         loop {
             let told = {
                 let mut state = self.state.lock();
-                // `stop` wakes the callers that wait here. It takes this lock after the node has stopped, so it misses none.
+                // `stop` wakes the callers that wait here. It takes this lock after the node has
+                // stopped, so it misses none.
                 if state.untold == 0 || self.node.is_stopped() {
                     return act(&mut state);
                 }
@@ -26,7 +27,11 @@ impl DiskShared {
         }
     }
 
-    pub(super) fn begin_flush(&self, state: &mut State, targets: &[FlushTarget]) -> Option<oneshot::Receiver<()>> {
+    pub(super) fn begin_flush(
+        &self,
+        state: &mut State,
+        targets: &[FlushTarget],
+    ) -> Option<oneshot::Receiver<()>> {
         let flush = state.wb.flush(targets)?;
         let (tx, rx) = oneshot::channel();
         if !self.node.is_stopped() {
@@ -36,8 +41,9 @@ impl DiskShared {
         Some(rx)
     }
 
-    /// Makes the targets durable, with everything that they come after. Fails with `Shutdown` if the node has stopped.
-    /// Fails with `Lost` if the targets have an unreported loss, or lose data during the wait. This counts as the loss report.
+    /// Makes the targets durable, with everything that they come after. Fails with `Shutdown` if
+    /// the node has stopped. Fails with `Lost` if the targets have an unreported loss, or lose data
+    /// during the wait. This counts as the loss report.
     pub(super) async fn flush(self: &Arc<Self>, targets: &[FlushTarget]) -> Result<(), DiskError> {
         if self.node.is_stopped() {
             return Err(DiskError::Shutdown);
@@ -48,7 +54,9 @@ impl DiskShared {
                 lost |= state.losses.report(t);
             }
             let is_small = |t: &FlushTarget| match t {
-                FlushTarget::Object(o) | FlushTarget::Essentials(o) => (1..=SMALL_BYTES).contains(&state.wb.bytes_of(*o)),
+                FlushTarget::Object(o) | FlushTarget::Essentials(o) => {
+                    (1..=SMALL_BYTES).contains(&state.wb.bytes_of(*o))
+                }
                 FlushTarget::Block(_) | FlushTarget::All => false,
             };
             if targets.iter().any(is_small) {
@@ -76,7 +84,8 @@ impl DiskShared {
         }
         if running.is_some() {
             // The disks may have refused some of the data.
-            self.when_told(|state| targets.iter().for_each(|t| lost |= state.losses.report(t))).await;
+            self.when_told(|state| targets.iter().for_each(|t| lost |= state.losses.report(t)))
+                .await;
         }
         drop(running);
         if lost { Err(DiskError::Lost) } else { Ok(()) }
@@ -87,7 +96,9 @@ impl DiskShared {
             if self.node.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
-            let done = self.when_told(|state| self.begin_flush(state, targets)).await;
+            let done = self
+                .when_told(|state| self.begin_flush(state, targets))
+                .await;
             let is_broken = match done {
                 Some(done) => !flushed(done).await,
                 None => false,
@@ -99,11 +110,15 @@ impl DiskShared {
         let mut state = self.state.lock();
         // Blocks that were freed count as free from now on.
         state.usage_until = cluster::Instant(0);
-        if targets.iter().any(|t| state.losses.has(t)) { Err(DiskError::Lost) } else { Ok(()) }
+        if targets.iter().any(|t| state.losses.has(t)) {
+            Err(DiskError::Lost)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Reports a loss to the file system (`State::untold`), and then wakes the callers that wait for a flush. In that
-    /// order no program gets the same error twice.
+    /// Reports a loss to the file system (`State::untold`), and then wakes the callers that wait
+    /// for a flush. In that order no program gets the same error twice.
     pub(super) fn tell_lost(&self, objects: &[ObjectId]) {
         if let Some(upcalls) = self.upcalls.get().filter(|_| !objects.is_empty()) {
             upcalls.lost(objects);
@@ -120,5 +135,8 @@ impl DiskShared {
 
 /// Waits for a flush. Returns false if it broke.
 pub(super) async fn flushed(done: oneshot::Receiver<()>) -> bool {
-    waiting_for(Cause::Writes, done).await.inspect(|()| calls::step()).is_ok()
+    waiting_for(Cause::Writes, done)
+        .await
+        .inspect(|()| calls::step())
+        .is_ok()
 }

@@ -6,8 +6,8 @@ use super::driver::AGE_TICK;
 use super::node::{LEASE_POLL, TokenState};
 use super::search::Wanted;
 use crate::api::{
-    Block, CommitMark, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow, Mode, ObjectId, Operation,
-    Purpose, TokenSet, Upcalls, Usage, Use, Want,
+    Block, CommitMark, Disk, DiskError, EarlyData, EarlyLockout, Extent, FlushTarget, InWindow,
+    Mode, ObjectId, Operation, Purpose, TokenSet, Upcalls, Usage, Use, Want,
 };
 use crate::blocks::allocator::Outcome;
 use crate::blocks::search::Goal;
@@ -55,16 +55,25 @@ impl PulsarDisk {
         }
     }
 
-    /// How long this node has been unable to make any write durable. There is no majority, the node's return has not
-    /// ended, or the remaining writes are for unreachable mirrors.
+    /// How long this node has been unable to make any write durable. There is no majority, the
+    /// node's return has not ended, or the remaining writes are for unreachable mirrors.
     pub fn is_stuck_for(&self) -> Duration {
         let cluster = &self.shared.node.cluster;
         let now = cluster.now();
-        let absent = self.shared.node.look_state(|s| Some(now.since(s.absence.as_ref()?.since).max(LEASE_POLL)));
+        let absent = self
+            .shared
+            .node
+            .look_state(|s| Some(now.since(s.absence.as_ref()?.since).max(LEASE_POLL)));
         let state = self.shared.state.lock();
         let waits = state.allocator.has_away() && !state.wb.is_empty();
-        let alone = now.since(cluster.lease_until()).max(absent.unwrap_or_default());
-        if waits { alone.max(now.since(state.moved)) } else { alone }
+        let alone = now
+            .since(cluster.lease_until())
+            .max(absent.unwrap_or_default());
+        if waits {
+            alone.max(now.since(state.moved))
+        } else {
+            alone
+        }
     }
 
     /// Objects with changes that are not durable yet, and not expendable.
@@ -82,7 +91,10 @@ impl PulsarDisk {
 
 impl Disk for PulsarDisk {
     fn for_purpose(&self, purpose: Purpose) -> Option<Arc<dyn Disk>> {
-        Some(Arc::new(PulsarDisk { purpose, ..self.clone() }))
+        Some(Arc::new(PulsarDisk {
+            purpose,
+            ..self.clone()
+        }))
     }
 
     fn acquire<'a>(&'a self, wants: &'a [Want]) -> BoxFuture<'a, Result<TokenSet, DiskError>> {
@@ -105,15 +117,26 @@ impl Disk for PulsarDisk {
         })
     }
 
-    fn acquire_more<'a>(&'a self, wants: &'a [Want], failures: u32) -> BoxFuture<'a, Option<TokenSet>> {
+    fn acquire_more<'a>(
+        &'a self,
+        wants: &'a [Want],
+        failures: u32,
+    ) -> BoxFuture<'a, Option<TokenSet>> {
         Box::pin(async move {
             let wants = sorted(wants);
             // If the caller's tokens are lost, the node's return waits for the caller.
-            let is_current = |s: &TokenState| s.absence.is_none() && s.tokens.serving() && !s.tokens.holder.zombies();
-            let generation = self.shared.node.look_state(|s| is_current(s).then(|| s.tokens.holder.generation()));
+            let is_current = |s: &TokenState| {
+                s.absence.is_none() && s.tokens.serving() && !s.tokens.holder.zombies()
+            };
+            let generation = self
+                .shared
+                .node
+                .look_state(|s| is_current(s).then(|| s.tokens.holder.generation()));
             let generation = generation.filter(|_| !self.gives_way(&wants))?;
             let patience = self.shared.node.options.patience * (1 << failures.min(DOUBLINGS_MAX));
-            tokio::time::timeout(patience, self.wait_tokens(&wants, generation)).await.ok()?
+            tokio::time::timeout(patience, self.wait_tokens(&wants, generation))
+                .await
+                .ok()?
         })
     }
 
@@ -123,7 +146,12 @@ impl Disk for PulsarDisk {
 
     fn is_changed_in_turns(&self, object: ObjectId) -> bool {
         self.shared.node.look(|t| t.holder.held(object)) == Some(Mode::Exclusive)
-            && self.shared.state.lock().handovers.is_watched(object, self.shared.node.cluster.now())
+            && self
+                .shared
+                .state
+                .lock()
+                .handovers
+                .is_watched(object, self.shared.node.cluster.now())
     }
 
     fn try_acquire(&self, wants: &[Want]) -> Option<TokenSet> {
@@ -131,7 +159,9 @@ impl Disk for PulsarDisk {
     }
 
     fn ask_ahead(&self, wants: &[Want]) {
-        self.shared.node.step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(wants, out)));
+        self.shared
+            .node
+            .step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(wants, out)));
     }
 
     fn contention(&self) -> u64 {
@@ -145,7 +175,8 @@ impl Disk for PulsarDisk {
                 ObjectId::Inode(packed) => {
                     let mut state = self.shared.state.lock();
                     let block = BlockNo::unpack(packed);
-                    // The block is no longer ours if the node was cut off since. Then the commit will fail.
+                    // The block is no longer ours if the node was cut off since. Then the commit
+                    // will fail.
                     let ours = state.allocator.is_pending(block);
                     if ours {
                         state.losses.renewed(block);
@@ -161,8 +192,16 @@ impl Disk for PulsarDisk {
             (t.holder.generation(), adopted)
         });
         self.shared.outcome(outcome);
-        let held = if adopted { Wants::from_slice(&[(object, Mode::Exclusive)]) } else { Wants::new() };
-        TokenSet::new(Held { node: self.shared.node.clone(), generation, held })
+        let held = if adopted {
+            Wants::from_slice(&[(object, Mode::Exclusive)])
+        } else {
+            Wants::new()
+        };
+        TokenSet::new(Held {
+            node: self.shared.node.clone(),
+            generation,
+            held,
+        })
     }
 
     fn read(&self, object: ObjectId, block: BlockNo) -> BoxFuture<'_, Result<Block, DiskError>> {
@@ -170,15 +209,25 @@ impl Disk for PulsarDisk {
             if let Some(data) = self.try_read(object, block) {
                 return Ok(data);
             }
-            self.shared.read_many(object, &[block]).await?.pop().ok_or(DiskError::NoSuchBlock(block))
+            self.shared
+                .read_many(object, &[block])
+                .await?
+                .pop()
+                .ok_or(DiskError::NoSuchBlock(block))
         })
     }
 
     fn try_read(&self, object: ObjectId, block: BlockNo) -> Option<Block> {
-        self.trusts_memory().then(|| self.shared.state.lock().local(object, block)).flatten()
+        self.trusts_memory()
+            .then(|| self.shared.state.lock().local(object, block))
+            .flatten()
     }
 
-    fn read_many<'a>(&'a self, object: ObjectId, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
+    fn read_many<'a>(
+        &'a self,
+        object: ObjectId,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<Block>, DiskError>> {
         Box::pin(self.shared.read_many(object, blocks))
     }
 
@@ -186,18 +235,42 @@ impl Disk for PulsarDisk {
         self.shared.read_ahead(blocks);
     }
 
-    fn alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
-        let goal = if self.purpose == Purpose::Repair { Goal::Repair } else { Goal::Blocks };
+    fn alloc(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        let goal = if self.purpose == Purpose::Repair {
+            Goal::Repair
+        } else {
+            Goal::Blocks
+        };
         Box::pin(self.shared.alloc(goal, use_, near, count))
     }
 
-    fn alloc_for_removal(&self, use_: Use, near: Option<BlockNo>, count: u32) -> BoxFuture<'_, Result<Extent, DiskError>> {
-        let goal = if self.purpose == Purpose::Repair { Goal::Repair } else { Goal::Removal };
-        Box::pin(self.shared.search(goal, Wanted::Blocks { use_, near, count }))
+    fn alloc_for_removal(
+        &self,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> BoxFuture<'_, Result<Extent, DiskError>> {
+        let goal = if self.purpose == Purpose::Repair {
+            Goal::Repair
+        } else {
+            Goal::Removal
+        };
+        Box::pin(
+            self.shared
+                .search(goal, Wanted::Blocks { use_, near, count }),
+        )
     }
 
     fn try_alloc(&self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
-        self.shared.lacks_peers(use_, near, count).is_none().then(|| self.shared.try_alloc(use_, near, count))?
+        self.shared
+            .lacks_peers(use_, near, count)
+            .is_none()
+            .then(|| self.shared.try_alloc(use_, near, count))?
     }
 
     fn alloc_beside(&self, use_: Use, inode: BlockNo, near: BlockNo, count: u32) -> Option<Extent> {
@@ -210,11 +283,20 @@ impl Disk for PulsarDisk {
 
     fn unalloc(&self, extent: Extent) {
         let mut outcome = Outcome::default();
-        self.shared.state.lock().allocator.unalloc(extent, &mut outcome);
+        self.shared
+            .state
+            .lock()
+            .allocator
+            .unalloc(extent, &mut outcome);
         self.shared.outcome(outcome);
     }
 
-    fn send_early(&self, near: BlockNo, tag: Tag, data: bytes::Bytes) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
+    fn send_early(
+        &self,
+        near: BlockNo,
+        tag: Tag,
+        data: bytes::Bytes,
+    ) -> BoxFuture<'_, Option<Box<dyn EarlyData>>> {
         Box::pin(self.send(near, tag, data))
     }
 
@@ -242,17 +324,26 @@ impl Disk for PulsarDisk {
         Box::pin(self.shared.flush(targets))
     }
 
-    fn flush_quietly<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+    fn flush_quietly<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
         Box::pin(self.shared.flush_quietly(targets))
     }
 
-    fn flush_under_tokens<'a>(&'a self, targets: &'a [FlushTarget]) -> BoxFuture<'a, Result<(), DiskError>> {
+    fn flush_under_tokens<'a>(
+        &'a self,
+        targets: &'a [FlushTarget],
+    ) -> BoxFuture<'a, Result<(), DiskError>> {
         Box::pin(self.shared.flush_under_tokens(targets))
     }
 
     fn saved_until(&self, object: ObjectId) -> CommitMark {
         let wb = &self.shared.state.lock().wb;
-        CommitMark(wb.oldest(object).map_or(wb.last_id().0, |oldest| oldest.0 - 1))
+        CommitMark(
+            wb.oldest(object)
+                .map_or(wb.last_id().0, |oldest| oldest.0 - 1),
+        )
     }
 
     fn last_commit(&self) -> CommitMark {
@@ -260,7 +351,11 @@ impl Disk for PulsarDisk {
     }
 
     fn has_loss(&self, object: ObjectId) -> bool {
-        self.shared.state.lock().losses.has(&FlushTarget::Object(object))
+        self.shared
+            .state
+            .lock()
+            .losses
+            .has(&FlushTarget::Object(object))
     }
 
     fn loss_count(&self) -> u64 {
@@ -284,7 +379,9 @@ impl Disk for PulsarDisk {
     }
 
     fn set_open(&self, object: ObjectId, open: bool) {
-        self.shared.node.step(|t, now, step| t.with(now, step, |h, out| h.set_open(object, open, out)));
+        self.shared
+            .node
+            .step(|t, now, step| t.with(now, step, |h, out| h.set_open(object, open, out)));
     }
 
     fn open_elsewhere(&self, object: ObjectId) -> Option<bool> {
@@ -307,7 +404,9 @@ impl Disk for PulsarDisk {
         Box::pin(async move {
             match self.shared.node.mirrors.tags(first, count).await {
                 Ok(tags) => Ok(tags.into_iter().map(|(tag, _)| tag).collect()),
-                Err(_) if self.shared.is_released(first.mirror) => Ok(vec![Tag::default(); count as usize]),
+                Err(_) if self.shared.is_released(first.mirror) => {
+                    Ok(vec![Tag::default(); count as usize])
+                }
                 Err(error) => Err(super::fetch::disk_error(error)),
             }
         })
@@ -317,21 +416,43 @@ impl Disk for PulsarDisk {
         self.shared.node.mirrors.skip_empty(first)
     }
 
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
-        Box::pin(async move { self.shared.node.mirrors.read(blocks.to_vec()).await.map_err(super::fetch::disk_error) })
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<BlockRead>, DiskError>> {
+        Box::pin(async move {
+            self.shared
+                .node
+                .mirrors
+                .read(blocks.to_vec())
+                .await
+                .map_err(super::fetch::disk_error)
+        })
     }
 
     fn dated_tags(&self, blocks: Extent) -> BoxFuture<'_, Result<Vec<(Tag, u64)>, DiskError>> {
         Box::pin(async move {
-            let tags = self.shared.node.mirrors.tags(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
-            Ok(tags.into_iter().map(|(tag, version)| (tag, version.counter())).collect())
+            let tags = self
+                .shared
+                .node
+                .mirrors
+                .tags(blocks.start, blocks.len)
+                .await
+                .map_err(super::fetch::disk_error)?;
+            Ok(tags
+                .into_iter()
+                .map(|(tag, version)| (tag, version.counter()))
+                .collect())
         })
     }
 
     fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, DiskError>> {
         Box::pin(async move {
             match self.shared.node.mirrors.newer(first, counter).await {
-                Err(_) if self.shared.is_released(first.mirror) => Ok(Newer { blocks: Vec::new(), next: u32::MAX }),
+                Err(_) if self.shared.is_released(first.mirror) => Ok(Newer {
+                    blocks: Vec::new(),
+                    next: u32::MAX,
+                }),
                 newer => newer.map_err(super::fetch::disk_error),
             }
         })
@@ -354,9 +475,13 @@ impl Disk for PulsarDisk {
             let (cluster, fs) = (&self.shared.node.cluster, self.shared.fs);
             let config = || cluster.view().borrow().config.clone();
             if config().level >= Level::TENANCIES {
-                // No user has this name, so the command changes nothing. This node applies it after all earlier ones.
+                // No user has this name, so the command changes nothing. This node applies it after
+                // all earlier ones.
                 let nothing = TenancyCommand::Release(cluster.local(), None, String::new());
-                cluster.propose(Command::Pool(PoolCommand::Tenancies(fs, nothing))).await.ok()?;
+                cluster
+                    .propose(Command::Pool(PoolCommand::Tenancies(fs, nothing)))
+                    .await
+                    .ok()?;
             }
             Some(!config().snapshots_of(fs).tenancies.of(project).is_empty())
         })
@@ -376,7 +501,13 @@ impl Disk for PulsarDisk {
 
     fn compare(&self, blocks: Extent) -> BoxFuture<'_, Result<bool, DiskError>> {
         Box::pin(async move {
-            let agree = self.shared.node.mirrors.compare(blocks.start, blocks.len).await.map_err(super::fetch::disk_error)?;
+            let agree = self
+                .shared
+                .node
+                .mirrors
+                .compare(blocks.start, blocks.len)
+                .await
+                .map_err(super::fetch::disk_error)?;
             // All copies of a released mirror agreed that it was empty.
             Ok(agree || self.shared.is_released(blocks.start.mirror))
         })
@@ -387,7 +518,9 @@ impl Disk for PulsarDisk {
     }
 
     fn distrust(&self, object: ObjectId) {
-        self.shared.node.look(|t| t.holder.outdate_all_blocks(object));
+        self.shared
+            .node
+            .look(|t| t.holder.outdate_all_blocks(object));
         self.shared.state.lock().cache.drop_object(object);
     }
 

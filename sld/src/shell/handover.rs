@@ -18,11 +18,13 @@ use tokio::sync::oneshot;
 /// A file counts as watched for this time after another node has had to wait for its data.
 const WATCH: Duration = Duration::from_secs(30);
 const WATCHED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
-/// If two dirty files are revoked within this time, another node probably walks through all of them.
+/// If two dirty files are revoked within this time, another node probably walks through all of
+/// them.
 const NEIGHBOURLY: Duration = Duration::from_millis(100);
 /// The maximum number of changed structures that a grant fetches before an operation needs them.
 const RENEWED_MAX: usize = 64;
-/// The maximum number of structures that travel with an inode. The next holder fetches more than these in one read.
+/// The maximum number of structures that travel with an inode. The next holder fetches more than
+/// these in one read.
 const CARRIED_MAX: usize = 4;
 
 /// A token that this node gives up, down to the mode `keep`.
@@ -45,13 +47,19 @@ pub(super) struct Handovers {
 
 impl Default for Handovers {
     fn default() -> Self {
-        Handovers { times: LruCache::new(WATCHED_MAX), operations: LruCache::new(WATCHED_MAX), flushed: Vec::new() }
+        Handovers {
+            times: LruCache::new(WATCHED_MAX),
+            operations: LruCache::new(WATCHED_MAX),
+            flushed: Vec::new(),
+        }
     }
 }
 
 impl Handovers {
     pub(super) fn is_watched(&self, object: ObjectId, now: Instant) -> bool {
-        self.times.peek(&object).is_some_and(|last| now.since(*last) < WATCH)
+        self.times
+            .peek(&object)
+            .is_some_and(|last| now.since(*last) < WATCH)
     }
 }
 
@@ -104,11 +112,17 @@ impl DiskShared {
                 disk.give_up(&tokens);
             });
         });
-        self.node.spawn(self.node.calls.watch("revoke", Some(self.fs), revoking));
+        self.node
+            .spawn(self.node.calls.watch("revoke", Some(self.fs), revoking));
         false
     }
 
-    fn flush_for_other(&self, state: &mut State, object: ObjectId, now: Instant) -> Option<oneshot::Receiver<()>> {
+    fn flush_for_other(
+        &self,
+        state: &mut State,
+        object: ObjectId,
+        now: Instant,
+    ) -> Option<oneshot::Receiver<()>> {
         // Parked versions do not belong to a token before the return has taken it for good.
         if state.parked.is_some() {
             return None;
@@ -126,15 +140,27 @@ impl DiskShared {
 
     fn give_up(self: &Arc<Self>, tokens: &[Revoked]) {
         let is_region = |token: &&Revoked| matches!(token.object, ObjectId::Region(..));
-        tokens.iter().filter(is_region).for_each(|token| self.give_up_region(*token));
+        tokens
+            .iter()
+            .filter(is_region)
+            .for_each(|token| self.give_up_region(*token));
         if tokens.iter().all(|token| is_region(&token)) {
             return;
         }
         self.node.step(|t, now, step| {
             t.with(now, step, |h, out| {
-                for &Revoked { object, keep, generation } in tokens.iter().filter(|token| !is_region(token)) {
+                for &Revoked {
+                    object,
+                    keep,
+                    generation,
+                } in tokens.iter().filter(|token| !is_region(token))
+                {
                     let mut state = self.state.lock();
-                    let blocks = if h.passes_on(object) { state.to_carry(object, h.written_blocks(object)) } else { Vec::new() };
+                    let blocks = if h.passes_on(object) {
+                        state.to_carry(object, h.written_blocks(object))
+                    } else {
+                        Vec::new()
+                    };
                     let operations = h.operations(object);
                     match h.flushed_with(generation, object, blocks, out) {
                         Some(grant) => {
@@ -149,15 +175,28 @@ impl DiskShared {
         });
     }
 
-    fn give_up_region(self: &Arc<Self>, Revoked { object, generation, .. }: Revoked) {
-        let ObjectId::Region(mirror, n) = object else { return };
+    fn give_up_region(
+        self: &Arc<Self>,
+        Revoked {
+            object, generation, ..
+        }: Revoked,
+    ) {
+        let ObjectId::Region(mirror, n) = object else {
+            return;
+        };
         let id = (MirrorId(mirror), n);
         let reserved = self.node.step(|t, now, step| {
             let reserved = {
                 let mut state = self.state.lock();
-                if state.generation != generation { Vec::new() } else { state.allocator.gone(id) }
+                if state.generation != generation {
+                    Vec::new()
+                } else {
+                    state.allocator.gone(id)
+                }
             };
-            t.with(now, step, |h, out| h.flushed(generation, object, reserved.clone(), out));
+            t.with(now, step, |h, out| {
+                h.flushed(generation, object, reserved.clone(), out)
+            });
             reserved
         });
         // Blocks that have become durable between the two steps are no longer reserved.
@@ -165,33 +204,55 @@ impl DiskShared {
         let blocks = reserved.into_iter().map(|i| BlockNo::new(id.0, i));
         let unreserve: Vec<BlockNo> = blocks.filter(|b| !state.allocator.is_pending(*b)).collect();
         drop(state);
-        self.outcome(Outcome { unreserve, ..Outcome::default() });
+        self.outcome(Outcome {
+            unreserve,
+            ..Outcome::default()
+        });
     }
 
     pub(super) fn let_go(&self, inode: ObjectId) {
         // If this node frees the inode, the return of its block ends the token without a flush.
         if !self.state.lock().wb.is_dirty(inode) {
-            self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(inode, out)));
+            self.node
+                .step(|t, now, step| t.with(now, step, |h, out| h.give_up(inode, out)));
         }
     }
 
-    /// Wakes the sleeping blocks of an object whose token has come back. Call this under the `tokens` lock.
+    /// Wakes the sleeping blocks of an object whose token has come back. Call this under the
+    /// `tokens` lock.
     ///
-    /// Returns the blocks to fetch again. A short time slice would otherwise end while it reads them one by one.
-    pub(super) fn granted(&self, object: ObjectId, missed: Option<Missed>) -> Vec<(ObjectId, BlockNo)> {
-        let State { cache, handovers, .. } = &mut *self.state.lock();
+    /// Returns the blocks to fetch again. A short time slice would otherwise end while it reads
+    /// them one by one.
+    pub(super) fn granted(
+        &self,
+        object: ObjectId,
+        missed: Option<Missed>,
+    ) -> Vec<(ObjectId, BlockNo)> {
+        let State {
+            cache, handovers, ..
+        } = &mut *self.state.lock();
         let Some(Missed { since, changes }) = missed else {
             cache.drop_asleep(object);
             return Vec::new();
         };
         let Outdated { structures, pages } = cache.wake(object, since, &changes.extents);
-        // A freed block can change without the object's token, so only a pointer may bring it into the cache.
+        // A freed block can change without the object's token, so only a pointer may bring it into
+        // the cache.
         if changes.has_frees {
             return Vec::new();
         }
         // A node that rarely reads the file must not wait for the pages of a busy writer.
-        let earned = handovers.operations.pop(&object).map_or(0, usize::from).min(RUN_MAX as usize);
-        structures.into_iter().take(RENEWED_MAX).chain(pages.into_iter().take(earned)).map(|block| (object, block)).collect()
+        let earned = handovers
+            .operations
+            .pop(&object)
+            .map_or(0, usize::from)
+            .min(RUN_MAX as usize);
+        structures
+            .into_iter()
+            .take(RENEWED_MAX)
+            .chain(pages.into_iter().take(earned))
+            .map(|block| (object, block))
+            .collect()
     }
 
     /// Caches the structures that came with a token. Call this under the `tokens` lock.
@@ -200,20 +261,30 @@ impl DiskShared {
         for (block, contents) in blocks {
             if state.wb.newest(*block).is_none() && !state.cache.has(object, *block) {
                 // The cache treats all kinds of structures alike.
-                state.cache.insert(object, *block, mirror::Kind::Inode, &contents.unpack());
+                state
+                    .cache
+                    .insert(object, *block, mirror::Kind::Inode, &contents.unpack());
             }
         }
     }
 }
 
 impl State {
-    /// The structures that travel with a token: the inode, and the others that this node has `written` if they are few.
+    /// The structures that travel with a token: the inode, and the others that this node has
+    /// `written` if they are few.
     fn to_carry(&self, object: ObjectId, written: &[Extent]) -> Structures {
-        let ObjectId::Inode(own) = object else { return Vec::new() };
+        let ObjectId::Inode(own) = object else {
+            return Vec::new();
+        };
         let own = BlockNo::unpack(own);
-        let others = self.cache.structures_in(object, written).filter(|block| *block != own);
-        let others = Some(Vec::from_iter(others.take(CARRIED_MAX + 1))).filter(|others| others.len() <= CARRIED_MAX);
+        let others = self
+            .cache
+            .structures_in(object, written)
+            .filter(|block| *block != own);
+        let others = Some(Vec::from_iter(others.take(CARRIED_MAX + 1)))
+            .filter(|others| others.len() <= CARRIED_MAX);
         let all = others.into_iter().flatten().chain([own]);
-        all.filter_map(|block| Some((block, self.cache.packed(object, block)?))).collect()
+        all.filter_map(|block| Some((block, self.cache.packed(object, block)?)))
+            .collect()
     }
 }

@@ -55,8 +55,8 @@ pub(super) enum Asking {
     Rudely,
 }
 
-/// The result of the requests for regions. The region stays on this node until this is dropped. Nodes would otherwise take the last
-/// region from each other, and none would ever allocate.
+/// The result of the requests for regions. The region stays on this node until this is dropped.
+/// Nodes would otherwise take the last region from each other, and none would ever allocate.
 pub(super) struct Lease {
     pub(super) found: Found,
     _grace: Option<oneshot::Sender<()>>,
@@ -64,7 +64,10 @@ pub(super) struct Lease {
 
 impl From<Found> for Lease {
     fn from(found: Found) -> Lease {
-        Lease { found, _grace: None }
+        Lease {
+            found,
+            _grace: None,
+        }
     }
 }
 
@@ -74,7 +77,12 @@ pub(super) fn object(id: RegionId) -> ObjectId {
 
 /// The regions that these mirrors offer, each with its number of free blocks.
 pub(super) fn offers(spaces: &[(MirrorId, Space)]) -> impl Iterator<Item = (RegionId, u32)> {
-    spaces.iter().flat_map(|(mirror, space)| space.offers.iter().map(|(region, free)| ((*mirror, *region), *free)))
+    spaces.iter().flat_map(|(mirror, space)| {
+        space
+            .offers
+            .iter()
+            .map(|(region, free)| ((*mirror, *region), *free))
+    })
 }
 
 impl DiskShared {
@@ -88,18 +96,29 @@ impl DiskShared {
     ) -> Result<Lease, DiskError> {
         let config = self.config();
         let near = near.filter(|mirror| !config.suspects(self.fs).contains(mirror));
-        // The wanted mirror usually has space. Then the cost of a lease does not depend on the number of mirrors.
-        if let Some(mirror) = near.filter(|mirror| asking != Asking::Rudely && is_within_reach(&config, *mirror))
-            && let Ok(Ok(space)) = tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
+        // The wanted mirror usually has space. Then the cost of a lease does not depend on the
+        // number of mirrors.
+        if let Some(mirror) =
+            near.filter(|mirror| asking != Asking::Rudely && is_within_reach(&config, *mirror))
+            && let Ok(Ok(space)) =
+                tokio::time::timeout(PATIENCE, self.node.mirrors.space(mirror)).await
             && let space = self.seen_by(search, |own| own.above_floor(space))
-            && let lease @ Lease { found: Found::Something, .. } =
-                self.lease_among(&[(mirror, space)], use_, near, asking, search).await?
+            && let lease @ Lease {
+                found: Found::Something,
+                ..
+            } = self
+                .lease_among(&[(mirror, space)], use_, near, asking, search)
+                .await?
         {
             return Ok(lease);
         }
         let (spaces, late) = self.open_spaces(search).await?;
-        let lease = self.lease_among(&spaces, use_, near, asking, search).await?;
-        Ok(late.filter(|_| lease.found != Found::Something).map_or(lease, Lease::from))
+        let lease = self
+            .lease_among(&spaces, use_, near, asking, search)
+            .await?;
+        Ok(late
+            .filter(|_| lease.found != Found::Something)
+            .map_or(lease, Lease::from))
     }
 
     /// Like `lease_one`, among the regions that these mirrors offer.
@@ -113,42 +132,84 @@ impl DiskShared {
     ) -> Result<Lease, DiskError> {
         let (me, steals) = (self.node.cluster.local(), asking == Asking::Rudely);
         let offers: BTreeMap<RegionId, u32> = offers(spaces).collect();
-        let mine: BTreeSet<RegionId> = offers.keys().copied().filter(|id| self.node.is_master(me, object(*id))).collect();
+        let mine: BTreeSet<RegionId> = offers
+            .keys()
+            .copied()
+            .filter(|id| self.node.is_master(me, object(*id)))
+            .collect();
         let (mut candidates, leased) = {
             let mut state = self.state.lock();
             state.lease_for = use_;
-            state.allocator.for_goal(search.goal(), |own| (own.candidates(spaces, near, |id| mine.contains(&id)), own.regions()))
+            state.allocator.for_goal(search.goal(), |own| {
+                (
+                    own.candidates(spaces, near, |id| mine.contains(&id)),
+                    own.regions(),
+                )
+            })
         };
         candidates.retain(|id| search.has_hope(*id, offers[id]));
         // The node acts as if those that have just been declared dead still had their regions.
         self.node.courtesy(|courtesy| match steals {
-            true => candidates.sort_by_key(|id| (courtesy.may_be_taken(me, object(*id)), courtesy.is_likely_taken(object(*id)))),
-            false => candidates.retain(|id| leased.contains(id) || !courtesy.may_be_taken(me, object(*id))),
+            true => candidates.sort_by_key(|id| {
+                (
+                    courtesy.may_be_taken(me, object(*id)),
+                    courtesy.is_likely_taken(object(*id)),
+                )
+            }),
+            false => candidates
+                .retain(|id| leased.contains(id) || !courtesy.may_be_taken(me, object(*id))),
         });
         let most = if steals { usize::MAX } else { ASK_MAX };
-        let mut found = if candidates.len() <= most { Found::Nothing } else { Found::Unsure };
-        for id in candidates.into_iter().take(most).filter(|id| !self.is_released(id.0)) {
+        let mut found = if candidates.len() <= most {
+            Found::Nothing
+        } else {
+            Found::Unsure
+        };
+        for id in candidates
+            .into_iter()
+            .take(most)
+            .filter(|id| !self.is_released(id.0))
+        {
             let ((answer, answered), (grace, is_done)) = (oneshot::channel(), oneshot::channel());
             let before = {
                 let mut state = self.state.lock();
-                // The return takes its regions after its tokens, or it could deadlock with an operation of another node.
+                // The return takes its regions after its tokens, or it could deadlock with an
+                // operation of another node.
                 if state.parked.is_some() {
                     return Err(self.node.broken());
                 }
-                // An earlier caller has asked another node for this region, and no longer waits for it.
-                if state.leases.contains_key(&id) || asking == Asking::Ahead && state.allocator.is_leased(id) {
+                // An earlier caller has asked another node for this region, and no longer waits for
+                // it.
+                if state.leases.contains_key(&id)
+                    || asking == Asking::Ahead && state.allocator.is_leased(id)
+                {
                     continue;
                 }
-                state.leases.insert(id, Applicant { answer, is_done: Some(is_done) });
-                state.allocator.for_goal(search.goal(), |own| own.free_in(id))
+                state.leases.insert(
+                    id,
+                    Applicant {
+                        answer,
+                        is_done: Some(is_done),
+                    },
+                );
+                state
+                    .allocator
+                    .for_goal(search.goal(), |own| own.free_in(id))
             };
-            self.node.step(|t, now, step| t.with(now, step, |h, out| h.lease(object(id), steals, out)));
+            self.node
+                .step(|t, now, step| t.with(now, step, |h, out| h.lease(object(id), steals, out)));
             match tokio::time::timeout(PATIENCE, answered).await {
                 Ok(Ok(Leased::Yes)) if self.seen_by(search, |own| own.free_in(id)) > before => {
-                    return Ok(Lease { found: Found::Something, _grace: Some(grace) });
+                    return Ok(Lease {
+                        found: Found::Something,
+                        _grace: Some(grace),
+                    });
                 }
-                // A region that has gained nothing may still have free blocks, which the other use has.
-                Ok(Ok(Leased::Yes)) if self.seen_by(search, |own| own.is_spent(id)) => search.note_spent(id, offers[&id]),
+                // A region that has gained nothing may still have free blocks, which the other use
+                // has.
+                Ok(Ok(Leased::Yes)) if self.seen_by(search, |own| own.is_spent(id)) => {
+                    search.note_spent(id, offers[&id])
+                }
                 Ok(Ok(Leased::Unreadable)) => search.note_spent(id, offers[&id]),
                 Ok(Ok(Leased::Yes | Leased::No)) => {}
                 Ok(Err(_)) => return Err(self.node.broken()),
@@ -159,21 +220,42 @@ impl DiskShared {
             }
         }
         let state = self.state.lock();
-        let loading = offers.keys().find(|id| state.allocator.is_loading(**id)).map(|id| Cause::Mirror(id.0));
-        let asked = || offers.keys().find(|id| state.leases.contains_key(id)).map(|id| Cause::Token(object(*id)));
+        let loading = offers
+            .keys()
+            .find(|id| state.allocator.is_loading(**id))
+            .map(|id| Cause::Mirror(id.0));
+        let asked = || {
+            offers
+                .keys()
+                .find(|id| state.leases.contains_key(id))
+                .map(|id| Cause::Token(object(*id)))
+        };
         Ok(loading.or_else(asked).map_or(found, Found::Late).into())
     }
 
     /// Takes a region for the node's return, whoever has it.
     pub(super) async fn steal(self: &Arc<Self>, region: ObjectId) {
-        let ObjectId::Region(mirror, n) = region else { return };
+        let ObjectId::Region(mirror, n) = region else {
+            return;
+        };
         let (id, (answer, answered)) = ((MirrorId(mirror), n), oneshot::channel());
         {
             let mut state = self.state.lock();
-            state.lease_for = state.parked.as_ref().and_then(|uses| uses.get(&id).copied()).unwrap_or(Use::Data);
-            state.leases.insert(id, Applicant { answer, is_done: None });
+            state.lease_for = state
+                .parked
+                .as_ref()
+                .and_then(|uses| uses.get(&id).copied())
+                .unwrap_or(Use::Data);
+            state.leases.insert(
+                id,
+                Applicant {
+                    answer,
+                    is_done: None,
+                },
+            );
         }
-        self.node.step(|t, now, step| t.with(now, step, |h, out| h.lease(region, true, out)));
+        self.node
+            .step(|t, now, step| t.with(now, step, |h, out| h.lease(region, true, out)));
         let _ = answered.await;
         // A load from before the departure can give that answer.
         while self.node.look(|t| t.holder.held(region).is_none()) {
@@ -183,19 +265,32 @@ impl DiskShared {
 
     /// Starts a lease that was granted. Call this under the `tokens` lock.
     pub(super) fn lease_begins(&self, region: ObjectId, busy: &[u32]) -> u64 {
-        let ObjectId::Region(mirror, n) = region else { return 0 };
+        let ObjectId::Region(mirror, n) = region else {
+            return 0;
+        };
         let (id, mut state) = ((MirrorId(mirror), n), self.state.lock());
-        if let Some(is_done) = state.leases.get_mut(&id).and_then(|applicant| applicant.is_done.take()) {
+        if let Some(is_done) = state
+            .leases
+            .get_mut(&id)
+            .and_then(|applicant| applicant.is_done.take())
+        {
             state.grace = Some((region, is_done));
         }
         let use_ = state.lease_for;
         state.allocator.leased(id, use_, busy)
     }
 
-    /// Delays the revoke of a region until the caller that has leased it has allocated once. Returns whether it does.
+    /// Delays the revoke of a region until the caller that has leased it has allocated once.
+    /// Returns whether it does.
     pub(super) fn delays_revoke(self: &Arc<Self>, token: Revoked) -> bool {
-        let grace = self.state.lock().grace.take_if(|(leased, _)| *leased == token.object);
-        let Some((_, mut is_done)) = grace else { return false };
+        let grace = self
+            .state
+            .lock()
+            .grace
+            .take_if(|(leased, _)| *leased == token.object);
+        let Some((_, mut is_done)) = grace else {
+            return false;
+        };
         if is_done.try_recv() != Err(oneshot::error::TryRecvError::Empty) {
             return false;
         }
@@ -211,14 +306,20 @@ impl DiskShared {
 
     /// Wakes the caller that waits for a lease.
     pub(super) fn leased(&self, region: ObjectId, leased: Leased) {
-        let ObjectId::Region(mirror, n) = region else { return };
+        let ObjectId::Region(mirror, n) = region else {
+            return;
+        };
         let waiting = self.state.lock().leases.remove(&(MirrorId(mirror), n));
-        waiting.into_iter().for_each(|applicant| applicant.tell(leased));
+        waiting
+            .into_iter()
+            .for_each(|applicant| applicant.tell(leased));
     }
 
     /// Reads the free blocks of a region that was leased.
     pub(super) fn load(self: &Arc<Self>, region: ObjectId, load: u64) {
-        let ObjectId::Region(mirror, n) = region else { return };
+        let ObjectId::Region(mirror, n) = region else {
+            return;
+        };
         let id = (MirrorId(mirror), n);
         let disk = self.clone();
         self.node.spawn(async move {
@@ -242,7 +343,8 @@ impl DiskShared {
     pub(super) fn give_back_surplus(self: &Arc<Self>) {
         let surplus = self.state.lock().allocator.surplus();
         for id in surplus {
-            self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(id), out)));
+            self.node
+                .step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(id), out)));
         }
     }
 }

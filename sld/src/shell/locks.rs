@@ -1,23 +1,25 @@
 //! `Locks`: one node's part in the cluster-wide byte-range locks. Runs the cores of `crate::locks`.
 //!
 //! Invariants:
-//! - An interrupted wait ends when the master has said whether it granted the lock first. It also ends when the node
-//!   loses its cluster membership.
-//! - If the future of a wait is dropped, the wait is cancelled, and the range is unlocked. That includes the owner's
-//!   earlier locks on the range. So only futures of owners that no longer exist may be dropped.
+//! - An interrupted wait ends when the master has said whether it granted the lock first. It also
+//!   ends when the node loses its cluster membership.
+//! - If the future of a wait is dropped, the wait is cancelled, and the range is unlocked. That
+//!   includes the owner's earlier locks on the range. So only futures of owners that no longer
+//!   exist may be dropped.
 
 use crate::absence::History;
 use crate::api::{DiskError, ObjectId};
 use crate::locks::client::MasterOf;
 use crate::locks::master::Early;
 use crate::locks::{
-    Deferred, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput, LockOwner, LockRange, LockRequest,
-    LockSpace, LockTarget, Wait,
+    Deferred, HeldLock, LockAnswer, LockClient, LockKind, LockMaster, LockMessage, LockOutput,
+    LockOwner, LockRange, LockRequest, LockSpace, LockTarget, Wait,
 };
 use crate::tokens::message::Membership;
 use cluster::config::Level;
 use cluster::{
-    BoxFuture, Channel, Cluster, Epoch, Incarnation, Instant, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap,
+    BoxFuture, Channel, Cluster, Epoch, Incarnation, Instant, Layer, Message, NodeId, Peer,
+    Receiver, Transport, VecMap,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -28,7 +30,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Maximum number of requests that may wait until this node has adopted their epoch, or until all members have re-asserted.
+/// Maximum number of requests that may wait until this node has adopted their epoch, or until all
+/// members have re-asserted.
 const EARLY_MAX: usize = 262_144;
 
 /// The maximum number of targets and kinds whose last grant a node remembers.
@@ -37,7 +40,8 @@ const GRANTS_MAX: usize = 16_384;
 /// A kind of lock on a target, without its owner and its range.
 pub type Grant = (LockTarget, LockKind);
 
-/// Called with the objects on which this node has lost its locks after an absence. Returns whether it wants further calls.
+/// Called with the objects on which this node has lost its locks after an absence. Returns whether
+/// it wants further calls.
 pub type LostLocks = Box<dyn Fn(&[ObjectId]) -> bool + Send + Sync>;
 
 /// The locks that a daemon leaves to its successor.
@@ -88,7 +92,15 @@ pub struct LockUse {
 }
 
 /// `LockClient::ask` for a process, or `LockClient::ask_master` for the node's return.
-type Route = fn(&mut LockClient, LockTarget, u64, LockRange, LockRequest, MasterOf<'_>, &mut Vec<LockOutput>) -> u64;
+type Route = fn(
+    &mut LockClient,
+    LockTarget,
+    u64,
+    LockRange,
+    LockRequest,
+    MasterOf<'_>,
+    &mut Vec<LockOutput>,
+) -> u64;
 
 /// The locks of a node that has returned.
 pub(super) struct ParkedLocks {
@@ -102,13 +114,24 @@ pub(super) struct ParkedLocks {
     pub(super) claims: Vec<Claim>,
 }
 
-/// The objects of those among `held` that conflict with another node's grants. Without a list of these, that is all.
-pub(super) fn broken(held: impl Iterator<Item = Grant>, granted: Option<Vec<Grant>>) -> BTreeSet<ObjectId> {
+/// The objects of those among `held` that conflict with another node's grants. Without a list of
+/// these, that is all.
+pub(super) fn broken(
+    held: impl Iterator<Item = Grant>,
+    granted: Option<Vec<Grant>>,
+) -> BTreeSet<ObjectId> {
     let granted = granted.map(BTreeSet::from_iter);
-    let has = |target, kind| granted.as_ref().is_none_or(|granted| granted.contains(&(target, kind)));
-    let is_broken =
-        |&(target, kind): &Grant| has(target, LockKind::Write) || kind == LockKind::Write && has(target, LockKind::Read);
-    held.filter(is_broken).map(|(target, _)| target.object).collect()
+    let has = |target, kind| {
+        granted
+            .as_ref()
+            .is_none_or(|granted| granted.contains(&(target, kind)))
+    };
+    let is_broken = |&(target, kind): &Grant| {
+        has(target, LockKind::Write) || kind == LockKind::Write && has(target, LockKind::Read)
+    };
+    held.filter(is_broken)
+        .map(|(target, _)| target.object)
+        .collect()
 }
 
 /// A request without an answer.
@@ -139,7 +162,9 @@ struct State {
 
 impl State {
     fn epoch_of_locks(&self) -> Epoch {
-        self.client.departure().map_or(self.epoch, |(epoch, _)| epoch)
+        self.client
+            .departure()
+            .map_or(self.epoch, |(epoch, _)| epoch)
     }
 }
 
@@ -159,14 +184,16 @@ pub struct Locks {
 }
 
 impl Locks {
-    /// Starts the service on the current tokio runtime. In every epoch it re-asserts the locks of this node as soon as
-    /// the tokens have recovered. It reports [`Layer::Fs`] when all members have done so.
+    /// Starts the service on the current tokio runtime. In every epoch it re-asserts the locks of
+    /// this node as soon as the tokens have recovered. It reports [`Layer::Fs`] when all members
+    /// have done so.
     #[must_use]
     pub fn start(cluster: Arc<dyn Cluster>) -> Arc<Locks> {
         Locks::resume(cluster, SavedLocks::default())
     }
 
-    /// Like `start`, with the locks of the previous daemon. They stay valid only if no epoch has excluded this node.
+    /// Like `start`, with the locks of the previous daemon. They stay valid only if no epoch has
+    /// excluded this node.
     #[must_use]
     pub fn resume(cluster: Arc<dyn Cluster>, inherited: SavedLocks) -> Arc<Locks> {
         let node = Arc::new(Node {
@@ -187,26 +214,32 @@ impl Locks {
             losing: Mutex::default(),
             cluster,
         });
-        node.transport.register(Channel::Lock, Arc::new(Inbox(Arc::downgrade(&node))));
+        node.transport
+            .register(Channel::Lock, Arc::new(Inbox(Arc::downgrade(&node))));
         let task = tokio::spawn(follow(node.clone()));
         Arc::new(Locks { node, task })
     }
 
-    /// Adds a callback for lost locks. It must not call back into this service. Every call of `on_lost` first calls the
-    /// existing callbacks with an empty list, and removes those that want no further calls.
+    /// Adds a callback for lost locks. It must not call back into this service. Every call of
+    /// `on_lost` first calls the existing callbacks with an empty list, and removes those that want
+    /// no further calls.
     pub fn on_lost(&self, lost: LostLocks) {
         let mut all = self.node.lost.lock();
         all.retain(|tell| tell(&[]));
         all.push(lost);
     }
 
-    /// Takes a lock for `owner` (a kernel's lock owner number). Returns a conflict if the request may not `wait`, or if too many
-    /// requests wait already. Returns `Deadlock` if the wait would never end, because owners wait for each other in a cycle. If
-    /// `interrupted` completes first, returns `Cancelled`, or `Done` if the lock was granted before the master knew of that.
+    /// Takes a lock for `owner` (a kernel's lock owner number). Returns a conflict if the request
+    /// may not `wait`, or if too many requests wait already. Returns `Deadlock` if the wait would
+    /// never end, because owners wait for each other in a cycle. If `interrupted` completes first,
+    /// returns `Cancelled`, or `Done` if the lock was granted before the master knew of that.
     ///
     /// # Errors
     /// `Shutdown` when the service stops.
-    #[allow(clippy::too_many_arguments, reason = "they are a process's request, as the kernel passes it on")]
+    #[allow(
+        clippy::too_many_arguments,
+        reason = "they are a process's request, as the kernel passes it on"
+    )]
     pub fn lock<'a>(
         &'a self,
         target: LockTarget,
@@ -218,16 +251,41 @@ impl Locks {
         interrupted: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, Result<LockAnswer, DiskError>> {
         Box::pin(async move {
-            self.ask(LockClient::ask, target, owner, range, LockRequest::Lock { kind, pid, wait }, interrupted).await
+            self.ask(
+                LockClient::ask,
+                target,
+                owner,
+                range,
+                LockRequest::Lock { kind, pid, wait },
+                interrupted,
+            )
+            .await
         })
     }
 
-    /// Releases the locks of `owner` within the range. Sends no message if the owner has no lock on the object.
+    /// Releases the locks of `owner` within the range. Sends no message if the owner has no lock on
+    /// the object.
     ///
     /// # Errors
     /// `Shutdown` when the service stops.
-    pub fn unlock(&self, target: LockTarget, owner: u64, range: LockRange) -> BoxFuture<'_, Result<(), DiskError>> {
-        Box::pin(async move { self.ask(LockClient::ask, target, owner, range, LockRequest::Unlock, pending()).await.map(|_| ()) })
+    pub fn unlock(
+        &self,
+        target: LockTarget,
+        owner: u64,
+        range: LockRange,
+    ) -> BoxFuture<'_, Result<(), DiskError>> {
+        Box::pin(async move {
+            self.ask(
+                LockClient::ask,
+                target,
+                owner,
+                range,
+                LockRequest::Unlock,
+                pending(),
+            )
+            .await
+            .map(|_| ())
+        })
     }
 
     /// Returns the lock that would keep this one from being taken, if there is one.
@@ -241,20 +299,40 @@ impl Locks {
         range: LockRange,
         kind: LockKind,
     ) -> BoxFuture<'_, Result<LockAnswer, DiskError>> {
-        Box::pin(async move { self.ask(LockClient::ask, target, owner, range, LockRequest::Query { kind }, pending()).await })
+        Box::pin(async move {
+            self.ask(
+                LockClient::ask,
+                target,
+                owner,
+                range,
+                LockRequest::Query { kind },
+                pending(),
+            )
+            .await
+        })
     }
 
-    /// From now on the service parks its locks when the node is declared dead. The caller must end each parking with `unpark`.
+    /// From now on the service parks its locks when the node is declared dead. The caller must end
+    /// each parking with `unpark`.
     pub(super) fn enable_parking(&self) {
         self.node.state.lock().client.enable_parking();
     }
 
-    /// The parked locks, if the node has departed. The callbacks for the locks that are never parked have run when this returns.
+    /// The parked locks, if the node has departed. The callbacks for the locks that are never
+    /// parked have run when this returns.
     pub(super) fn parked(&self) -> Option<ParkedLocks> {
         self.node.adopt();
         let client = &self.node.state.lock().client;
         let (epoch, departed) = client.departure()?;
-        let claim = |(target, HeldLock { owner, range, kind, pid }): (_, HeldLock<LockOwner>)| Claim {
+        let claim = |(
+            target,
+            HeldLock {
+                owner,
+                range,
+                kind,
+                pid,
+            },
+        ): (_, HeldLock<LockOwner>)| Claim {
             target,
             owner: owner.id,
             range,
@@ -262,7 +340,12 @@ impl Locks {
             pid,
         };
         let claims = client.save_locks().into_iter().map(claim).collect();
-        Some(ParkedLocks { epoch, incarnation: client.incarnation(), departed: departed.iter().copied().collect(), claims })
+        Some(ParkedLocks {
+            epoch,
+            incarnation: client.incarnation(),
+            departed: departed.iter().copied().collect(),
+            claims,
+        })
     }
 
     /// Takes a parked lock again, without waiting. Returns whether that has worked.
@@ -270,8 +353,30 @@ impl Locks {
         self.take(LockClient::ask_master, claim).await
     }
 
-    async fn take(&self, route: Route, Claim { target, owner, range, kind, pid }: Claim) -> bool {
-        self.ask(route, target, owner, range, LockRequest::Lock { kind, pid, wait: Wait::No }, pending()).await
+    async fn take(
+        &self,
+        route: Route,
+        Claim {
+            target,
+            owner,
+            range,
+            kind,
+            pid,
+        }: Claim,
+    ) -> bool {
+        self.ask(
+            route,
+            target,
+            owner,
+            range,
+            LockRequest::Lock {
+                kind,
+                pid,
+                wait: Wait::No,
+            },
+            pending(),
+        )
+        .await
             == Ok(LockAnswer::Done)
     }
 
@@ -285,7 +390,9 @@ impl Locks {
     pub(super) fn unpark(&self, incarnation: Incarnation) {
         self.node.step(|s, out| {
             self.node.check_loans(s);
-            let State { client, membership, .. } = s;
+            let State {
+                client, membership, ..
+            } = s;
             client.unpark(incarnation, &|o| master_of(membership, o), out);
         });
     }
@@ -293,7 +400,10 @@ impl Locks {
     /// This node's locks, for its next daemon.
     pub fn save_locks(&self) -> SavedLocks {
         let state = self.node.state.lock();
-        SavedLocks { epoch: state.epoch_of_locks(), locks: state.client.save_locks() }
+        SavedLocks {
+            epoch: state.epoch_of_locks(),
+            locks: state.client.save_locks(),
+        }
     }
 
     /// Whether the locks of the previous daemon have passed to this one, and are not lost since.
@@ -310,8 +420,18 @@ impl Locks {
     #[must_use]
     pub fn claims(&self, object: ObjectId, owner: u64) -> Vec<Claim> {
         let (state, mut claims) = (self.node.state.lock(), Vec::new());
-        for target in [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space }) {
-            let claim = |&HeldLock { range, kind, pid, .. }| Claim { target, owner, range, kind, pid };
+        for target in
+            [LockSpace::Flock, LockSpace::Record].map(|space| LockTarget { object, space })
+        {
+            let claim = |&HeldLock {
+                             range, kind, pid, ..
+                         }| Claim {
+                target,
+                owner,
+                range,
+                kind,
+                pid,
+            };
             claims.extend(state.client.locks_of(target, owner).map(claim));
         }
         claims
@@ -322,8 +442,9 @@ impl Locks {
         self.node.state.lock().grants.after(epoch)
     }
 
-    /// Takes the locks of a crashed daemon again. Returns the objects on which another node may have held a conflicting lock
-    /// meanwhile, and leaves these unlocked. `others` returns the other nodes' `grants_after` an epoch before the crash.
+    /// Takes the locks of a crashed daemon again. Returns the objects on which another node may
+    /// have held a conflicting lock meanwhile, and leaves these unlocked. `others` returns the
+    /// other nodes' `grants_after` an epoch before the crash.
     pub fn reclaim<'a>(
         &'a self,
         claims: Vec<Claim>,
@@ -340,8 +461,14 @@ impl Locks {
                 }
             }
             // The question follows the locks, so that no grant can fall between the two.
-            lost.extend(broken(claims.iter().map(|claim| (claim.target, claim.kind)), others.await));
-            for claim in claims.iter().filter(|claim| lost.contains(&claim.target.object)) {
+            lost.extend(broken(
+                claims.iter().map(|claim| (claim.target, claim.kind)),
+                others.await,
+            ));
+            for claim in claims
+                .iter()
+                .filter(|claim| lost.contains(&claim.target.object))
+            {
                 let _ = self.unlock(claim.target, claim.owner, LockRange::ALL).await;
             }
             lost
@@ -351,7 +478,12 @@ impl Locks {
     /// Whether `owner` holds any lock on an object, or has asked for one.
     pub fn involves(&self, object: ObjectId, owner: u64) -> bool {
         let state = self.node.state.lock();
-        let holds = |space| state.client.holds(LockTarget { object, space }, owner).is_some();
+        let holds = |space| {
+            state
+                .client
+                .holds(LockTarget { object, space }, owner)
+                .is_some()
+        };
         let asks = |waiter: &Waiter| (waiter.target.object, waiter.owner) == (object, owner);
         holds(LockSpace::Flock) || holds(LockSpace::Record) || state.waiters.values().any(asks)
     }
@@ -366,15 +498,42 @@ impl Locks {
         let state = self.node.state.lock();
         let now = self.node.cluster.now();
         let mut all = Vec::new();
-        for &Waiter { target, range, request, since, .. } in state.waiters.values() {
+        for &Waiter {
+            target,
+            range,
+            request,
+            since,
+            ..
+        } in state.waiters.values()
+        {
             if let LockRequest::Lock { kind, pid, .. } = request {
-                all.push(LockUse { target, range, kind, pid, waits: true, age: now.since(since) });
+                all.push(LockUse {
+                    target,
+                    range,
+                    kind,
+                    pid,
+                    waits: true,
+                    age: now.since(since),
+                });
             }
         }
         for (target, table) in state.client.relied_on() {
-            for &HeldLock { owner, range, kind, pid } in table.held() {
+            for &HeldLock {
+                owner,
+                range,
+                kind,
+                pid,
+            } in table.held()
+            {
                 let since = state.held_since.get(&(target, owner.id)).unwrap_or(&now);
-                all.push(LockUse { target, range, kind, pid, waits: false, age: now.since(*since) });
+                all.push(LockUse {
+                    target,
+                    range,
+                    kind,
+                    pid,
+                    waits: false,
+                    age: now.since(*since),
+                });
             }
         }
         all
@@ -392,12 +551,44 @@ impl Locks {
         let (tx, rx) = oneshot::channel();
         let ticket = self.node.step(|s, out| {
             self.node.check_loans(s);
-            let State { client, membership, waiters, .. } = s;
-            let ticket = route(client, target, owner, range, request, &|o| master_of(membership, o), out);
-            waiters.insert(ticket, Waiter { answer: tx, target, owner, range, request, since: self.node.cluster.now() });
+            let State {
+                client,
+                membership,
+                waiters,
+                ..
+            } = s;
+            let ticket = route(
+                client,
+                target,
+                owner,
+                range,
+                request,
+                &|o| master_of(membership, o),
+                out,
+            );
+            waiters.insert(
+                ticket,
+                Waiter {
+                    answer: tx,
+                    target,
+                    owner,
+                    range,
+                    request,
+                    since: self.node.cluster.now(),
+                },
+            );
             ticket
         });
-        let mut asking = Asking { node: &self.node, route, ticket, target, owner, range, request, answered: false };
+        let mut asking = Asking {
+            node: &self.node,
+            route,
+            ticket,
+            target,
+            owner,
+            range,
+            request,
+            answered: false,
+        };
         let mut rx = rx;
         let answer = tokio::select! {
             biased;
@@ -440,17 +631,31 @@ impl Drop for Asking<'_> {
             return;
         }
         self.node.step(|s, out| {
-            let State { client, membership, waiters, held_since, .. } = s;
+            let State {
+                client,
+                membership,
+                waiters,
+                held_since,
+                ..
+            } = s;
             waiters.remove(&self.ticket);
             held_since.remove(&(self.target, self.owner));
             let place = |o| master_of(membership, o);
             if client.is_pending(self.ticket) {
                 client.cancel(self.ticket, &place, out);
             }
-            // The lock may have been granted, or may be granted before the cancellation arrives. No process would know of that
-            // lock.
+            // The lock may have been granted, or may be granted before the cancellation arrives. No
+            // process would know of that lock.
             if matches!(self.request, LockRequest::Lock { .. }) {
-                (self.route)(client, self.target, self.owner, self.range, LockRequest::Unlock, &place, out);
+                (self.route)(
+                    client,
+                    self.target,
+                    self.owner,
+                    self.range,
+                    LockRequest::Unlock,
+                    &place,
+                    out,
+                );
             }
         });
     }
@@ -474,11 +679,16 @@ impl Node {
                     LockOutput::Send(to, message) => self.send(to, &message),
                     LockOutput::Answered(ticket, answer) => {
                         if let Some(w) = state.waiters.remove(&ticket) {
-                            if let (LockRequest::Lock { kind, .. }, LockAnswer::Done) = (w.request, &answer) {
+                            if let (LockRequest::Lock { kind, .. }, LockAnswer::Done) =
+                                (w.request, &answer)
+                            {
                                 state.grants.note((w.target, kind));
                             }
                             if state.client.holds(w.target, w.owner).is_some() {
-                                state.held_since.entry((w.target, w.owner)).or_insert_with(|| self.cluster.now());
+                                state
+                                    .held_since
+                                    .entry((w.target, w.owner))
+                                    .or_insert_with(|| self.cluster.now());
                             } else {
                                 state.held_since.remove(&(w.target, w.owner));
                             }
@@ -487,7 +697,9 @@ impl Node {
                     }
                     LockOutput::Lost(objects) => {
                         state.has_inherited = false;
-                        state.held_since.retain(|(target, _), _| objects.binary_search(&target.object).is_err());
+                        state.held_since.retain(|(target, _), _| {
+                            objects.binary_search(&target.object).is_err()
+                        });
                         lost.extend(objects);
                     }
                 }
@@ -495,18 +707,24 @@ impl Node {
             r
         };
         if !lost.is_empty() {
-            tracing::warn!(objects = lost.len(), "this node was cut off from the cluster, and has lost locks");
+            tracing::warn!(
+                objects = lost.len(),
+                "this node was cut off from the cluster, and has lost locks"
+            );
             self.lost.lock().retain(|tell| tell(&lost));
         }
         r
     }
 
-    /// Tells the client whether it may grant locks by itself. Without the lease, another node may have them by now.
+    /// Tells the client whether it may grant locks by itself. Without the lease, another node may
+    /// have them by now.
     fn check_loans(&self, state: &mut State) {
         // A new lease can belong to a later epoch, so this reads the lease first.
         let (has_lease, view) = (self.cluster.lease_valid(), self.cluster.view());
         let view = view.borrow();
-        state.client.set_may_borrow(has_lease && view.epoch() == state.epoch && view.config.level >= Level::SHORTCUTS);
+        state.client.set_may_borrow(
+            has_lease && view.epoch() == state.epoch && view.config.level >= Level::SHORTCUTS,
+        );
     }
 
     fn send(&self, to: NodeId, message: &LockMessage) {
@@ -520,7 +738,10 @@ impl Node {
     fn bring(&self, state: &mut State, message: Option<Early>) {
         let mut sends = Vec::new();
         if state.deferred.bring(&mut state.master, message, &mut sends) {
-            tracing::error!("too many lock requests wait for the epoch to recover; nodes must repeat the newest ones");
+            tracing::error!(
+                "too many lock requests wait for the epoch to recover; nodes must repeat the \
+                 newest ones"
+            );
         }
         for (to, message) in sends {
             self.send(to, &message);
@@ -539,21 +760,40 @@ impl Node {
                 return;
             }
             let membership = Membership::of(&view.config);
-            let members: VecMap<_, _> =
-                view.config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
-            let Some(life) = members.get(&view.me).copied() else { return };
-            if let Some(saved_locks) =
-                s.inherited.take().filter(|saved_locks| view.config.up_since(view.me) <= saved_locks.epoch.next())
+            let members: VecMap<_, _> = view
+                .config
+                .nodes
+                .iter()
+                .filter(|(_, n)| n.up)
+                .map(|(id, n)| (*id, n.incarnation))
+                .collect();
+            let Some(life) = members.get(&view.me).copied() else {
+                return;
+            };
+            if let Some(saved_locks) = s
+                .inherited
+                .take()
+                .filter(|saved_locks| view.config.up_since(view.me) <= saved_locks.epoch.next())
             {
-                s.held_since
-                    .extend(saved_locks.locks.iter().map(|(target, lock)| ((*target, lock.owner.id), self.cluster.now())));
+                s.held_since.extend(
+                    saved_locks
+                        .locks
+                        .iter()
+                        .map(|(target, lock)| ((*target, lock.owner.id), self.cluster.now())),
+                );
                 s.client.inherit(life, saved_locks.locks);
                 s.has_inherited = true;
             }
             s.epoch = view.epoch();
             s.grants.begin_epoch(view.epoch());
             s.master.begin_epoch(view.epoch(), members.clone());
-            s.client.begin_epoch(view.epoch(), life, members.into_keys().collect(), &|o| master_of(&membership, o), out);
+            s.client.begin_epoch(
+                view.epoch(),
+                life,
+                members.into_keys().collect(),
+                &|o| master_of(&membership, o),
+                out,
+            );
             s.membership = membership;
             self.bring(s, None);
         });
@@ -600,7 +840,9 @@ impl Receiver for Inbox {
         node.step(|s, out| {
             if message.is_for_client() {
                 node.check_loans(s);
-                let State { client, membership, .. } = s;
+                let State {
+                    client, membership, ..
+                } = s;
                 client.receive(from.node, message, &|o| master_of(membership, o), out);
             } else {
                 node.bring(s, Some((from.node, message)));
@@ -614,7 +856,9 @@ impl Receiver for Inbox {
     fn session_ended(&self, peer: NodeId) {
         let Some(node) = self.0.upgrade() else { return };
         node.step(|s, out| {
-            let State { client, membership, .. } = s;
+            let State {
+                client, membership, ..
+            } = s;
             client.session_ended(peer, &|o| master_of(membership, o), out);
         });
     }

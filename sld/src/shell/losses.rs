@@ -1,9 +1,10 @@
-//! Tracks lost write-behind data until the loss is reported. Each loss is reported once. No other module
-//! keeps track of losses.
+//! Tracks lost write-behind data until the loss is reported. Each loss is reported once. No other
+//! module keeps track of losses.
 //!
 //! Invariants:
-//! - At most [`OBJECTS_MAX`] objects are remembered: those lost last. The limit exceeds what can be dirty at a time. So a
-//!   loss is forgotten only if later losses follow before any caller has checked for it. The node then logs an error.
+//! - At most [`OBJECTS_MAX`] objects are remembered: those lost last. The limit exceeds what can be
+//!   dirty at a time. So a loss is forgotten only if later losses follow before any caller has
+//!   checked for it. The node then logs an error.
 //! - If a block is allocated again, losses of its former contents do not concern its new file.
 
 use crate::api::{FlushTarget, ObjectId};
@@ -43,11 +44,18 @@ impl Losses {
 
     /// Records losses of inodes, without knowing which of their blocks are lost.
     pub(super) fn add_inodes(&mut self, objects: &[ObjectId]) {
-        let own_block = |o: &ObjectId| if let ObjectId::Inode(ino) = o { Some((BlockNo::unpack(*ino), *o)) } else { None };
+        let own_block = |o: &ObjectId| {
+            if let ObjectId::Inode(ino) = o {
+                Some((BlockNo::unpack(*ino), *o))
+            } else {
+                None
+            }
+        };
         self.add(objects.iter().filter_map(own_block));
     }
 
-    /// Like `add_inodes`, for a loss that is no news. A flush of everything does not report it again.
+    /// Like `add_inodes`, for a loss that is no news. A flush of everything does not report it
+    /// again.
     pub(super) fn restore_inode(&mut self, object: ObjectId) {
         let any = self.any;
         self.add_inodes(&[object]);
@@ -64,7 +72,8 @@ impl Losses {
         self.last
     }
 
-    /// Whether an object may have lost blocks since the count had this value. Only the newest loss has names.
+    /// Whether an object may have lost blocks since the count had this value. Only the newest loss
+    /// has names.
     pub(super) fn has_since(&self, object: ObjectId, count: u64) -> bool {
         count != self.last && (count != self.newest.1 || self.newest.0.contains(&object))
     }
@@ -81,7 +90,10 @@ impl Losses {
         self.objects.retain(|_, age| *age >= limit);
         let left: BTreeSet<ObjectId> = self.objects.keys().copied().collect();
         self.blocks.retain(|_, of| left.contains(of));
-        tracing::error!(objects = excess, "too many data losses are waiting to be reported; the oldest ones are dropped");
+        tracing::error!(
+            objects = excess,
+            "too many data losses are waiting to be reported; the oldest ones are dropped"
+        );
     }
 
     /// Returns whether data of a target was lost and not reported yet. This counts as the report.
@@ -99,7 +111,8 @@ impl Losses {
         }
     }
 
-    /// Returns whether data of a target was lost and not reported yet. This does not count as a report.
+    /// Returns whether data of a target was lost and not reported yet. This does not count as a
+    /// report.
     pub(super) fn has(&self, target: &FlushTarget) -> bool {
         match target {
             FlushTarget::Object(o) | FlushTarget::Essentials(o) => self.objects.contains_key(o),
@@ -132,12 +145,22 @@ mod tests {
     fn each_loss_is_reported_once() {
         let mut l = Losses::default();
         l.add([(b(1), o(1)), (b(2), o(1)), (b(3), o(3)), (b(4), o(4))]);
-        for target in [FlushTarget::Object(o(1)), FlushTarget::Block(b(2)), FlushTarget::All] {
-            assert!(l.has(&target) && l.has(&target), "a check does not consume the loss");
+        for target in [
+            FlushTarget::Object(o(1)),
+            FlushTarget::Block(b(2)),
+            FlushTarget::All,
+        ] {
+            assert!(
+                l.has(&target) && l.has(&target),
+                "a check does not consume the loss"
+            );
         }
         assert!(l.report(&FlushTarget::Object(o(1))));
         assert!(!l.has(&FlushTarget::Object(o(1))) && !l.report(&FlushTarget::Object(o(1))));
-        assert!(!l.report(&FlushTarget::Block(b(2))), "reported with its object");
+        assert!(
+            !l.report(&FlushTarget::Block(b(2))),
+            "reported with its object"
+        );
         assert!(l.report(&FlushTarget::Block(b(3))));
         assert!(!l.report(&FlushTarget::Block(b(3))));
         l.renewed(b(4));
@@ -151,9 +174,23 @@ mod tests {
         l.add([(b(1), o(1)), (b(2), o(1))]);
         l.add([]);
         l.report(&FlushTarget::Object(o(1)));
-        assert_eq!([l.has_since(o(1), 0), l.has_since(o(3), 0), l.has_since(o(1), l.count())], [true, false, false]);
+        assert_eq!(
+            [
+                l.has_since(o(1), 0),
+                l.has_since(o(3), 0),
+                l.has_since(o(1), l.count())
+            ],
+            [true, false, false]
+        );
         l.add([(b(3), o(3))]);
-        assert_eq!([l.has_since(o(1), 0), l.has_since(o(1), 2), l.has_since(o(3), 2)], [true, false, true]);
+        assert_eq!(
+            [
+                l.has_since(o(1), 0),
+                l.has_since(o(1), 2),
+                l.has_since(o(3), 2)
+            ],
+            [true, false, true]
+        );
     }
 
     #[test]
@@ -162,8 +199,19 @@ mod tests {
         l.add((0..10).map(|i| (b(i), o(i))));
         l.add([(b(0), o(0))]);
         l.bound(3);
-        assert!((1..8).all(|i| !l.report(&FlushTarget::Object(o(i))) && !l.report(&FlushTarget::Block(b(i)))));
-        assert!([0, 8, 9].into_iter().all(|i| l.report(&FlushTarget::Object(o(i)))));
-        assert!(l.report(&FlushTarget::All), "a flush of everything still reports the loss");
+        assert!(
+            (1..8)
+                .all(|i| !l.report(&FlushTarget::Object(o(i)))
+                    && !l.report(&FlushTarget::Block(b(i))))
+        );
+        assert!(
+            [0, 8, 9]
+                .into_iter()
+                .all(|i| l.report(&FlushTarget::Object(o(i))))
+        );
+        assert!(
+            l.report(&FlushTarget::All),
+            "a flush of everything still reports the loss"
+        );
     }
 }

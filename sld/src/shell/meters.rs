@@ -1,9 +1,11 @@
 //! Meters for the work of the shared logical disk.
 
 cluster::meters! { "tokens":
-    /// Operations that need a token from its master, until they have it. Other nodes may have to give it up first.
+    /// Operations that need a token from its master, until they have it. Other nodes may have to
+    /// give it up first.
     WAIT = "wait for a token",
-    /// Tokens that another node wants, until this node has flushed what they protect and given them up.
+    /// Tokens that another node wants, until this node has flushed what they protect and given them
+    /// up.
     GIVE_UP = "give up a token",
 }
 

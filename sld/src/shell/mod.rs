@@ -1,4 +1,5 @@
-//! Runs the cores, with the locks around them, the tasks and the messages. Works unchanged in the deterministic simulator.
+//! Runs the cores, with the locks around them, the tasks and the messages. Works unchanged in the
+//! deterministic simulator.
 
 mod acquire;
 mod commit;

@@ -1,7 +1,8 @@
-//! `Sld`: one node's part in the shared logical disk, with the token protocol of all its file systems.
+//! `Sld`: one node's part in the shared logical disk, with the token protocol of all its file
+//! systems.
 //!
-//! Lock order: `tokens` → `disks` → a disk's `state`. No lock is held over an await. Regions are handled under `tokens`,
-//! so that replies to a master always agree with the allocator.
+//! Lock order: `tokens` → `disks` → a disk's `state`. No lock is held over an await. Regions are
+//! handled under `tokens`, so that replies to a master always agree with the allocator.
 
 use super::disk::{DiskShared, PulsarDisk};
 use super::handover::Revoked;
@@ -15,7 +16,8 @@ use crate::tokens::holder::{Event, Holder, Out, SliceTimes, WaiterId};
 use crate::tokens::message::{Envelope, fs_of};
 use crate::tokens::{Step, Tokens};
 use cluster::{
-    BoxFuture, Channel, Cluster, Config, FsId, Layer, Message, NodeId, Peer, Receiver, Transport, VecMap, View, watch,
+    BoxFuture, Channel, Cluster, Config, FsId, Layer, Message, NodeId, Peer, Receiver, Transport,
+    VecMap, View, watch,
 };
 use mirror::Mirrors;
 use parking_lot::Mutex;
@@ -54,7 +56,8 @@ pub struct Options {
     pub read_ahead_blocks: usize,
     /// How long this node keeps a token that other nodes want.
     pub time_slices: SliceTimes,
-    /// How long an operation first waits for tokens out of their order. Only a deadlock or a slow node takes longer.
+    /// How long an operation first waits for tokens out of their order. Only a deadlock or a slow
+    /// node takes longer.
     pub patience: Duration,
     #[doc(hidden)]
     pub planted: Option<Planted>,
@@ -81,14 +84,17 @@ pub(super) struct TokenState {
     waiters: BTreeMap<WaiterId, oneshot::Sender<()>>,
     /// The configuration of the last view, once this daemon has been a member.
     config: Option<Arc<Config>>,
-    /// Whether a task sorts the changes out when the node returns. Otherwise a departure drops them.
+    /// Whether a task sorts the changes out when the node returns. Otherwise a departure drops
+    /// them.
     pub(super) has_return: bool,
-    /// Set from the node's departure until the end of its return. No operation gets a token meanwhile.
+    /// Set from the node's departure until the end of its return. No operation gets a token
+    /// meanwhile.
     pub(super) absence: Option<Absence>,
     courtesy: Courtesy,
 }
 
-/// The beginning of this node's absence. A second departure before the end of the return does not change it.
+/// The beginning of this node's absence. A second departure before the end of the return does not
+/// change it.
 #[derive(Clone)]
 pub(super) struct Absence {
     /// The last configuration in which the node has held its tokens.
@@ -100,10 +106,15 @@ pub(super) struct Absence {
 impl TokenState {
     fn view(&mut self, now: cluster::Instant, view: &View, step: &mut Step) {
         if let Some(before) = &self.config {
-            self.courtesy.follow(now, before, view, &|node| self.tokens.regions_of(node));
+            self.courtesy
+                .follow(now, before, view, &|node| self.tokens.regions_of(node));
         }
         self.tokens.view(now, view, step);
-        if let Some(config) = self.config.clone().filter(|_| step.reset && self.has_return) {
+        if let Some(config) = self
+            .config
+            .clone()
+            .filter(|_| step.reset && self.has_return)
+        {
             self.absence.get_or_insert(Absence { config, since: now });
         }
         if view.member || self.config.is_some() {
@@ -122,7 +133,8 @@ pub(super) struct Node {
     handle: Handle,
     tokens: Mutex<TokenState>,
     disks: Mutex<VecMap<FsId, Arc<DiskShared>>>,
-    /// The objects that operations have used, and the regions in which they have allocated. No other lock is taken under this one.
+    /// The objects that operations have used, and the regions in which they have allocated. No
+    /// other lock is taken under this one.
     pub(super) uses: Mutex<History<ObjectId>>,
     tasks: Mutex<Option<JoinSet<()>>>,
     stopped: watch::Sender<bool>,
@@ -146,11 +158,17 @@ pub(super) fn answer(holder: &mut Holder, object: ObjectId, question: Question, 
 
 impl Node {
     /// Steps the tokens, and executes their outputs.
-    pub(super) fn step<R>(self: &Arc<Self>, f: impl FnOnce(&mut Tokens, cluster::Instant, &mut Step) -> R) -> R {
+    pub(super) fn step<R>(
+        self: &Arc<Self>,
+        f: impl FnOnce(&mut Tokens, cluster::Instant, &mut Step) -> R,
+    ) -> R {
         self.step_state(|s, now, step| f(&mut s.tokens, now, step))
     }
 
-    fn step_state<R>(self: &Arc<Self>, f: impl FnOnce(&mut TokenState, cluster::Instant, &mut Step) -> R) -> R {
+    fn step_state<R>(
+        self: &Arc<Self>,
+        f: impl FnOnce(&mut TokenState, cluster::Instant, &mut Step) -> R,
+    ) -> R {
         let now = self.cluster.now();
         let mut actions: Vec<(Arc<DiskShared>, Action)> = Vec::new();
         let mut parked = Vec::new();
@@ -233,44 +251,80 @@ impl Node {
                 };
                 let disk = self.disk_of(object);
                 match (event, disk) {
-                    (Event::Revoke { object, keep, generation }, Some(disk)) => {
-                        let token = Revoked { object, keep, generation };
+                    (
+                        Event::Revoke {
+                            object,
+                            keep,
+                            generation,
+                        },
+                        Some(disk),
+                    ) => {
+                        let token = Revoked {
+                            object,
+                            keep,
+                            generation,
+                        };
                         match actions.last_mut() {
-                            Some((last, Action::Revoke(tokens))) if Arc::ptr_eq(last, &disk) => tokens.push(token),
+                            Some((last, Action::Revoke(tokens))) if Arc::ptr_eq(last, &disk) => {
+                                tokens.push(token)
+                            }
                             _ => actions.push((disk, Action::Revoke(vec![token]))),
                         }
                     }
-                    (Event::Revoke { object, generation, .. }, None) => {
-                        state.tokens.with(now, step, |h, out| h.flushed(generation, object, Vec::new(), out));
+                    (
+                        Event::Revoke {
+                            object, generation, ..
+                        },
+                        None,
+                    ) => {
+                        state.tokens.with(now, step, |h, out| {
+                            h.flushed(generation, object, Vec::new(), out)
+                        });
                     }
                     (Event::Unknown { object, seq, keep }, disk)
-                        if disk.as_ref().is_none_or(|d| d.asked(object, Question::Revoke { seq, keep })) =>
+                        if disk
+                            .as_ref()
+                            .is_none_or(|d| d.asked(object, Question::Revoke { seq, keep })) =>
                     {
                         answers.push((object, Question::Revoke { seq, keep }));
                     }
-                    (Event::Asking { object }, disk) if disk.as_ref().is_none_or(|d| d.asked(object, Question::Local)) => {
+                    (Event::Asking { object }, disk)
+                        if disk
+                            .as_ref()
+                            .is_none_or(|d| d.asked(object, Question::Local)) =>
+                    {
                         answers.push((object, Question::Local));
                     }
                     (Event::Granted { object, missed }, Some(disk)) => {
                         let outdated = disk.granted(object, missed);
-                        actions.extend((!outdated.is_empty()).then_some((disk, Action::Fetch(outdated))));
+                        actions.extend(
+                            (!outdated.is_empty()).then_some((disk, Action::Fetch(outdated))),
+                        );
                     }
-                    (Event::Disclaimed { object }, Some(disk)) => disk.state.lock().cache.drop_asleep(object),
-                    (Event::Carried { object, blocks }, Some(disk)) => disk.carried(object, &blocks),
+                    (Event::Disclaimed { object }, Some(disk)) => {
+                        disk.state.lock().cache.drop_asleep(object)
+                    }
+                    (Event::Carried { object, blocks }, Some(disk)) => {
+                        disk.carried(object, &blocks)
+                    }
                     (Event::Known { object }, Some(disk)) => disk.known(object),
                     (Event::Forgotten { object }, Some(disk)) => disk.forgotten(object),
                     (Event::Leased { region, busy }, Some(disk)) => {
                         let load = disk.lease_begins(region, &busy);
                         actions.push((disk, Action::Load { region, load }));
                     }
-                    (Event::Denied { region }, Some(disk)) => actions.push((disk, Action::Denied { region })),
+                    (Event::Denied { region }, Some(disk)) => {
+                        actions.push((disk, Action::Denied { region }))
+                    }
                     _ => {}
                 }
             }
             if !answers.is_empty() {
-                state
-                    .tokens
-                    .with(now, step, |h, out| answers.into_iter().for_each(|(object, asked)| answer(h, object, asked, out)));
+                state.tokens.with(now, step, |h, out| {
+                    answers
+                        .into_iter()
+                        .for_each(|(object, asked)| answer(h, object, asked, out))
+                });
             }
         }
     }
@@ -281,14 +335,22 @@ impl Node {
         let disks = self.disks.lock();
         match fs_of(&config, object) {
             Some(fs) => disks.get(&fs).cloned(),
-            // A freed inode of a released mirror can still own blocks elsewhere. Its token must cover their frees.
-            None => disks.values().find(|disk| config.filesystems.contains_key(&disk.fs) && disk.has_blocks_of(object)).cloned(),
+            // A freed inode of a released mirror can still own blocks elsewhere. Its token must
+            // cover their frees.
+            None => disks
+                .values()
+                .find(|disk| {
+                    config.filesystems.contains_key(&disk.fs) && disk.has_blocks_of(object)
+                })
+                .cloned(),
         }
     }
 
     async fn check_time_slice(self: Arc<Self>, object: ObjectId, until: cluster::Instant) {
         self.cluster.sleep(until.since(self.cluster.now())).await;
-        self.step(|t, now, step| t.with(now, step, |h, out| h.check_time_slice(object, until, out)));
+        self.step(|t, now, step| {
+            t.with(now, step, |h, out| h.check_time_slice(object, until, out))
+        });
     }
 
     /// Gives access to the tokens.
@@ -301,10 +363,15 @@ impl Node {
         f(&mut self.tokens.lock())
     }
 
-    /// Gives access to the other nodes that may return with unwritten changes. Never call this under a disk's lock.
+    /// Gives access to the other nodes that may return with unwritten changes. Never call this
+    /// under a disk's lock.
     pub(super) fn courtesy<R>(&self, f: impl FnOnce(&Courtesy) -> R) -> R {
         let now = self.cluster.now();
-        f(self.tokens.lock().courtesy.tidy(now, &|life| self.cluster.has_exited(life)))
+        f(self
+            .tokens
+            .lock()
+            .courtesy
+            .tidy(now, &|life| self.cluster.has_exited(life)))
     }
 
     /// All open disks.
@@ -318,7 +385,12 @@ impl Node {
     }
 
     /// Waits for a token. Returns `None` if all tokens were lost in the meantime.
-    pub(super) async fn wait_token(self: &Arc<Self>, object: ObjectId, mode: Mode, generation: u64) -> Option<()> {
+    pub(super) async fn wait_token(
+        self: &Arc<Self>,
+        object: ObjectId,
+        mode: Mode,
+        generation: u64,
+    ) -> Option<()> {
         struct Waiting<'a> {
             node: &'a Arc<Node>,
             object: ObjectId,
@@ -335,9 +407,12 @@ impl Node {
                 }
                 self.node.step_state(|s, now, step| {
                     if s.waiters.remove(&self.waiter).is_some() {
-                        s.tokens.with(now, step, |h, out| h.cancel(self.object, self.waiter, out));
+                        s.tokens
+                            .with(now, step, |h, out| h.cancel(self.object, self.waiter, out));
                     } else if self.admitted.try_recv().is_ok() {
-                        s.tokens.with(now, step, |h, out| h.done(self.generation, self.object, self.mode, out));
+                        s.tokens.with(now, step, |h, out| {
+                            h.done(self.generation, self.object, self.mode, out)
+                        });
                     }
                 });
             }
@@ -352,8 +427,18 @@ impl Node {
             s.waiters.insert(waiter, tx);
             Some(waiter)
         })?;
-        let mut waiting = Waiting { node: self, object, mode, generation, waiter, admitted, over: false };
-        let admitted = waiting_for(Cause::Token(object), &mut waiting.admitted).await.is_ok();
+        let mut waiting = Waiting {
+            node: self,
+            object,
+            mode,
+            generation,
+            waiter,
+            admitted,
+            over: false,
+        };
+        let admitted = waiting_for(Cause::Token(object), &mut waiting.admitted)
+            .await
+            .is_ok();
         waiting.over = true;
         admitted.then_some(())
     }
@@ -372,7 +457,11 @@ impl Node {
 
     /// The error that an aborted wait returns.
     pub(super) fn broken(&self) -> DiskError {
-        if self.is_stopped() { DiskError::Shutdown } else { DiskError::Lost }
+        if self.is_stopped() {
+            DiskError::Shutdown
+        } else {
+            DiskError::Lost
+        }
     }
 
     /// Whether tokens that are held may be used now.
@@ -385,8 +474,8 @@ impl Node {
         self.wait_for(|_| true).await
     }
 
-    /// Like `wait_serving`, and waits for the end of the node's return too. That return waits for the users of the old tokens, so
-    /// these must not call this.
+    /// Like `wait_serving`, and waits for the end of the node's return too. That return waits for
+    /// the users of the old tokens, so these must not call this.
     pub(super) async fn wait_returned(&self) -> Result<u64, DiskError> {
         self.wait_for(|state| state.absence.is_none()).await
     }
@@ -396,7 +485,11 @@ impl Node {
             if self.is_stopped() {
                 return Err(DiskError::Shutdown);
             }
-            let serving = || self.look_state(|s| (s.tokens.serving() && is_due(s)).then(|| s.tokens.holder.generation()));
+            let serving = || {
+                self.look_state(|s| {
+                    (s.tokens.serving() && is_due(s)).then(|| s.tokens.holder.generation())
+                })
+            };
             if self.cluster.lease_valid()
                 && let Some(generation) = serving()
             {
@@ -425,7 +518,9 @@ impl Node {
         loop {
             if changed {
                 let v = view.borrow_and_update().clone();
-                self.disks().iter().for_each(|disk| disk.look_around(&v.config));
+                self.disks()
+                    .iter()
+                    .for_each(|disk| disk.look_around(&v.config));
                 self.step_state(|s, now, step| {
                     if v.member {
                         self.uses.lock().begin_epoch(v.epoch());
@@ -454,7 +549,9 @@ struct Inbox(Weak<Node>);
 
 impl Receiver for Inbox {
     fn receive(&self, from: Peer, message: Message) {
-        let Some(node) = self.0.upgrade().filter(|n| !n.is_stopped()) else { return };
+        let Some(node) = self.0.upgrade().filter(|n| !n.is_stopped()) else {
+            return;
+        };
         let envelope: Envelope = match postcard::from_bytes(&message.head) {
             Ok(e) => e,
             Err(error) => {
@@ -473,16 +570,21 @@ impl Receiver for Inbox {
     }
 }
 
-/// One node's part in the shared logical disk: token master, receiver of messages, and the disks of its file systems.
-/// Dropping it stops everything.
+/// One node's part in the shared logical disk: token master, receiver of messages, and the disks of
+/// its file systems. Dropping it stops everything.
 pub struct Sld {
     pub(super) node: Arc<Node>,
 }
 
 impl Sld {
-    /// Starts on the current tokio runtime. In every epoch it recovers after the mirrors have, and then reports `Layer::Sld`.
+    /// Starts on the current tokio runtime. In every epoch it recovers after the mirrors have, and
+    /// then reports `Layer::Sld`.
     #[must_use]
-    pub fn start(cluster: Arc<dyn Cluster>, mirrors: Arc<dyn Mirrors>, options: Options) -> Arc<Sld> {
+    pub fn start(
+        cluster: Arc<dyn Cluster>,
+        mirrors: Arc<dyn Mirrors>,
+        options: Options,
+    ) -> Arc<Sld> {
         let node = Arc::new(Node {
             tokens: Mutex::new(TokenState {
                 tokens: Tokens::new(cluster.local(), options.tokens),
@@ -504,31 +606,44 @@ impl Sld {
             stopped: watch::Sender::new(false),
         });
         node.look(|t| t.holder.enable_time_slices(node.options.time_slices));
-        node.transport.register(Channel::Token, Arc::new(Inbox(Arc::downgrade(&node))));
+        node.transport
+            .register(Channel::Token, Arc::new(Inbox(Arc::downgrade(&node))));
         node.spawn(node.clone().run());
         Arc::new(Sld { node })
     }
 
     /// The disk of a file system. Every call with the same id returns the same disk.
     pub fn disk(&self, fs: FsId) -> PulsarDisk {
-        // This runs under the `tokens` lock. So the disk starts with their current generation, and learns of every
-        // later reset.
+        // This runs under the `tokens` lock. So the disk starts with their current generation, and
+        // learns of every later reset.
         let shared = self.node.look(|t| {
             let generation = t.holder.generation();
             let mut disks = self.node.disks.lock();
-            disks.entry(fs).or_insert_with(|| DiskShared::start(&self.node, fs, generation)).clone()
+            disks
+                .entry(fs)
+                .or_insert_with(|| DiskShared::start(&self.node, fs, generation))
+                .clone()
         });
-        PulsarDisk { shared, purpose: Purpose::Ordinary }
+        PulsarDisk {
+            shared,
+            purpose: Purpose::Ordinary,
+        }
     }
 
-    /// Declares the objects that programs had open under the previous daemon, before their file systems can be opened.
+    /// Declares the objects that programs had open under the previous daemon, before their file
+    /// systems can be opened.
     pub fn keep_open(&self, objects: &[ObjectId]) {
-        self.node
-            .step(|t, now, step| t.with(now, step, |h, out| objects.iter().for_each(|object| h.set_open(*object, true, out))));
+        self.node.step(|t, now, step| {
+            t.with(now, step, |h, out| {
+                objects
+                    .iter()
+                    .for_each(|object| h.set_open(*object, true, out))
+            })
+        });
     }
 
-    /// Makes everything durable, releases all tokens, and stops. Waits for the mirrors as long as they take, but at most five
-    /// seconds for the masters.
+    /// Makes everything durable, releases all tokens, and stops. Waits for the mirrors as long as
+    /// they take, but at most five seconds for the masters.
     ///
     /// # Errors
     /// `Lost` if dirty data was lost before.
@@ -560,21 +675,37 @@ impl Sld {
         })
     }
 
-    /// How often a node (the first) had to wait until another one gave up a token that this node manages.
+    /// How often a node (the first) had to wait until another one gave up a token that this node
+    /// manages.
     pub fn waits(&self) -> Vec<(NodeId, NodeId, u64)> {
-        self.node.look(|t| t.waits().iter().map(|((waits, held), times)| (*waits, *held, *times)).collect())
+        self.node.look(|t| {
+            t.waits()
+                .iter()
+                .map(|((waits, held), times)| (*waits, *held, *times))
+                .collect()
+        })
     }
 
-    /// A node that was declared dead a moment ago, with the time for which it may still return with unwritten changes. A snapshot
-    /// would cost it these.
+    /// A node that was declared dead a moment ago, with the time for which it may still return with
+    /// unwritten changes. A snapshot would cost it these.
     pub fn awaited(&self) -> Option<(NodeId, Duration)> {
-        self.node.courtesy(Courtesy::awaited).map(|(node, until)| (node, until.since(self.node.cluster.now())))
+        self.node
+            .courtesy(Courtesy::awaited)
+            .map(|(node, until)| (node, until.since(self.node.cluster.now())))
     }
 
-    /// Answers the question of a node that returns. `None` if this node does not remember all that it has used since.
+    /// Answers the question of a node that returns. `None` if this node does not remember all that
+    /// it has used since.
     pub fn used_after(&self, question: &UsedAfter) -> Option<Used> {
-        let objects = self.node.uses.lock().among(question.objects.iter(), question.epoch)?;
-        Some(Used { objects, completions: self.node.mirrors.completions(question.node) })
+        let objects = self
+            .node
+            .uses
+            .lock()
+            .among(question.objects.iter(), question.epoch)?;
+        Some(Used {
+            objects,
+            completions: self.node.mirrors.completions(question.node),
+        })
     }
 
     /// The calls that wait on this node.

@@ -1,21 +1,27 @@
 //! `Notices`: one node notifies all others about an object, and waits until each has acted on it.
 //!
-//! A node that gives up a token immediately invalidates what it has cached under that token. Notices are for changes that
-//! cannot wait until a node asks again. A notice is sent after the change was made, and the change is complete only when
-//! every node has acted on the notice.
+//! A node that gives up a token immediately invalidates what it has cached under that token.
+//! Notices are for changes that cannot wait until a node asks again. A notice is sent after the
+//! change was made, and the change is complete only when every node has acted on the notice.
 //!
 //! Invariants:
-//! - `tell` returns when each member that was up at the call has acted on the notice, or has ended that incarnation. It
-//!   also returns when this node is no longer a member.
-//! - The sender resends notices, since messages can be lost. While a node acts on a notice, it ignores duplicates.
-//! - The number of notices that a node acts on at a time is limited. Further ones are dropped, and arrive again later.
+//! - `tell` returns when each member that was up at the call has acted on the notice, or has ended
+//!   that incarnation. It also returns when this node is no longer a member.
+//! - The sender resends notices, since messages can be lost. While a node acts on a notice, it
+//!   ignores duplicates.
+//! - The number of notices that a node acts on at a time is limited. Further ones are dropped, and
+//!   arrive again later.
 //!
-//! Excludes: notice handlers (the file system's mounts), tokens. The caller of `tell` must hold none.
+//! Excludes: notice handlers (the file system's mounts), tokens. The caller of `tell` must hold
+//! none.
 
 use crate::api::ObjectId;
 use crate::calls::{Cause, waiting_for};
 use cluster::calls::Calls;
-use cluster::{BoxFuture, Channel, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Transport, VecMap, View};
+use cluster::{
+    BoxFuture, Channel, Cluster, Incarnation, Message, NodeId, Peer, Receiver, Transport, VecMap,
+    View,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -67,7 +73,8 @@ impl Notices {
             heeds: Mutex::default(),
             runtime: Handle::current(),
         });
-        node.transport.register(Channel::Notice, Arc::new(Inbox(Arc::downgrade(&node))));
+        node.transport
+            .register(Channel::Notice, Arc::new(Inbox(Arc::downgrade(&node))));
         Arc::new(Notices { node })
     }
 
@@ -88,16 +95,29 @@ impl Notices {
         Box::pin(async move {
             let node = &self.node;
             let mut view = node.cluster.view();
-            let Some(up) = others(&view.borrow_and_update()) else { return };
-            let mut left: Vec<_> = up.into_iter().map(|(to, life)| (to, life, node.told.begin(to))).collect();
+            let Some(up) = others(&view.borrow_and_update()) else {
+                return;
+            };
+            let mut left: Vec<_> = up
+                .into_iter()
+                .map(|(to, life)| (to, life, node.told.begin(to)))
+                .collect();
             loop {
                 for (to, _, call) in left.iter().filter(|(.., call)| call.is_waiting()) {
-                    node.send(*to, NoticeMessage::Tell { number: call.number, object });
+                    node.send(
+                        *to,
+                        NoticeMessage::Tell {
+                            number: call.number,
+                            object,
+                        },
+                    );
                 }
                 let again = tokio::time::sleep(AGAIN);
                 tokio::pin!(again);
                 loop {
-                    let Some((.., call)) = left.last_mut() else { return };
+                    let Some((.., call)) = left.last_mut() else {
+                        return;
+                    };
                     tokio::select! {
                         biased;
                         _ = waiting_for(Cause::Notice, call) => drop(left.pop()),
@@ -115,8 +135,13 @@ impl Notices {
 
 /// The other members that are up. `None` if this node is not a member.
 fn others(view: &View) -> Option<VecMap<NodeId, Incarnation>> {
-    let up = view.config.nodes.iter().filter(|(id, node)| node.up && **id != view.me);
-    view.member.then(|| up.map(|(id, node)| (*id, node.incarnation)).collect())
+    let up = view
+        .config
+        .nodes
+        .iter()
+        .filter(|(id, node)| node.up && **id != view.me);
+    view.member
+        .then(|| up.map(|(id, node)| (*id, node.incarnation)).collect())
 }
 
 /// A notice that this node is acting on, until this is dropped.
@@ -136,7 +161,11 @@ impl Node {
     fn life(&self) -> Incarnation {
         let view = self.cluster.view();
         let view = view.borrow();
-        view.config.nodes.get(&view.me).map(|node| node.incarnation).unwrap_or_default()
+        view.config
+            .nodes
+            .get(&view.me)
+            .map(|node| node.incarnation)
+            .unwrap_or_default()
     }
 
     fn send(&self, to: NodeId, message: NoticeMessage) {
@@ -176,12 +205,22 @@ impl Receiver for Inbox {
                     let heeding = Heeding { node: &node, key };
                     node.heed(object).await;
                     drop(heeding);
-                    node.send(from.node, NoticeMessage::Heeded { life: from.incarnation, number });
+                    node.send(
+                        from.node,
+                        NoticeMessage::Heeded {
+                            life: from.incarnation,
+                            number,
+                        },
+                    );
                 });
             }
-            Ok(NoticeMessage::Heeded { life, number }) if life == node.life() => node.told.replied(number, from.node, ()),
+            Ok(NoticeMessage::Heeded { life, number }) if life == node.life() => {
+                node.told.replied(number, from.node, ())
+            }
             Ok(NoticeMessage::Heeded { .. }) => {}
-            Err(error) => tracing::warn!(node = %from.node, %error, "ignored a notice that cannot be decoded"),
+            Err(error) => {
+                tracing::warn!(node = %from.node, %error, "ignored a notice that cannot be decoded")
+            }
         }
     }
 

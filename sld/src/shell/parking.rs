@@ -1,7 +1,9 @@
-//! Parks a disk's unwritten changes when the node is declared dead, and keeps or drops them when it has returned.
+//! Parks a disk's unwritten changes when the node is declared dead, and keeps or drops them when it
+//! has returned.
 //!
 //! Invariants:
-//! - While the changes are parked, the disk submits nothing and settles nothing. Flushes keep waiting.
+//! - While the changes are parked, the disk submits nothing and settles nothing. Flushes keep
+//!   waiting.
 //! - The file system hears of no loss before the return has dropped something.
 //!
 //! Excludes: the decision (`returning`).
@@ -31,16 +33,27 @@ pub(super) struct Kept {
 
 impl Kept {
     fn counter_of(&self, block: BlockNo) -> u64 {
-        let run = self.counters.range(..=block).next_back().filter(|(start, _)| start.mirror == block.mirror);
-        run.and_then(|(start, counters)| counters.get((block.index - start.index) as usize)).copied().unwrap_or(0)
+        let run = self
+            .counters
+            .range(..=block)
+            .next_back()
+            .filter(|(start, _)| start.mirror == block.mirror);
+        run.and_then(|(start, counters)| counters.get((block.index - start.index) as usize))
+            .copied()
+            .unwrap_or(0)
     }
 }
 
 impl DiskShared {
-    /// Drops all that depends on a token, and parks the changes. Call this under the lock of the tokens.
+    /// Drops all that depends on a token, and parks the changes. Call this under the lock of the
+    /// tokens.
     pub(super) fn park(&self, generation: u64) {
         let state = &mut *self.state.lock();
-        let uses = state.allocator.regions().into_iter().filter_map(|id| Some((id, state.allocator.use_of(id)?)));
+        let uses = state
+            .allocator
+            .regions()
+            .into_iter()
+            .filter_map(|id| Some((id, state.allocator.use_of(id)?)));
         state.parked.get_or_insert_default().extend(uses);
         state.generation = generation;
         state.vetting = Vetting::default();
@@ -56,7 +69,10 @@ impl DiskShared {
         self.upcalls.get().inspect(|upcalls| upcalls.reset());
     }
 
-    pub(super) async fn flush_under_tokens(&self, targets: &[FlushTarget]) -> Result<(), DiskError> {
+    pub(super) async fn flush_under_tokens(
+        &self,
+        targets: &[FlushTarget],
+    ) -> Result<(), DiskError> {
         let parked = async {
             loop {
                 let mut changed = std::pin::pin!(self.cache_space.notified());
@@ -74,45 +90,90 @@ impl DiskShared {
         }
     }
 
-    /// The parked changes. If the file system still `exists`, it asks the disks which frees of inodes have survived. Calls `step`
-    /// after each request.
-    pub(super) async fn sets(&self, exists: bool, step: &(dyn Fn() + Sync)) -> Result<Vec<TiedSet>, DiskError> {
+    /// The parked changes. If the file system still `exists`, it asks the disks which frees of
+    /// inodes have survived. Calls `step` after each request.
+    pub(super) async fn sets(
+        &self,
+        exists: bool,
+        step: &(dyn Fn() + Sync),
+    ) -> Result<Vec<TiedSet>, DiskError> {
         let freeing = self.state.lock().wb.freeing();
-        let found = if freeing.is_empty() || !exists { Kept::default() } else { self.probe(freeing, step).await? };
+        let found = if freeing.is_empty() || !exists {
+            Kept::default()
+        } else {
+            self.probe(freeing, step).await?
+        };
         let mut state = self.state.lock();
-        let sets = state.wb.sets(&|blocks| state.allocator.has_pending(blocks), &|block| found.counter_of(block));
+        let sets = state
+            .wb
+            .sets(&|blocks| state.allocator.has_pending(blocks), &|block| {
+                found.counter_of(block)
+            });
         state.removed = sets.iter().flat_map(|set| &set.freed).copied().collect();
         Ok(sets)
     }
 
-    /// The objects whose unsaved changes a caller would miss. The file system does not watch the services inside the daemon.
+    /// The objects whose unsaved changes a caller would miss. The file system does not watch the
+    /// services inside the daemon.
     pub(super) fn missed(&self, state: &State) -> BTreeSet<ObjectId> {
         let is_missed = |object: &ObjectId| {
-            state.wb.is_of_service(*object) || self.upcalls.get().is_none_or(|upcalls| upcalls.is_missed(*object))
+            state.wb.is_of_service(*object)
+                || self
+                    .upcalls
+                    .get()
+                    .is_none_or(|upcalls| upcalls.is_missed(*object))
         };
-        state.wb.dirty_objects().into_iter().filter(|object| !state.removed.contains(object)).filter(is_missed).collect()
+        state
+            .wb
+            .dirty_objects()
+            .into_iter()
+            .filter(|object| !state.removed.contains(object))
+            .filter(is_missed)
+            .collect()
     }
 
-    /// Prepares to keep some sets: asks the disks which of their groups have survived. Calls `step` after each request.
-    pub(super) async fn probe(&self, objects: BTreeSet<ObjectId>, step: &(dyn Fn() + Sync)) -> Result<Kept, DiskError> {
+    /// Prepares to keep some sets: asks the disks which of their groups have survived. Calls `step`
+    /// after each request.
+    pub(super) async fn probe(
+        &self,
+        objects: BTreeSet<ObjectId>,
+        step: &(dyn Fn() + Sync),
+    ) -> Result<Kept, DiskError> {
         while self.state.lock().writing > 0 {
             tokio::time::sleep(LEASE_POLL).await;
         }
         let mut spans: BTreeMap<ObjectId, (BlockNo, BlockNo)> = BTreeMap::new();
         for blocks in self.state.lock().wb.in_doubt(&objects) {
-            let span = spans.entry(region_of(blocks.start)).or_insert((blocks.start, blocks.end()));
+            let span = spans
+                .entry(region_of(blocks.start))
+                .or_insert((blocks.start, blocks.end()));
             *span = (span.0.min(blocks.start), span.1.max(blocks.end()));
         }
         let mut counters = BTreeMap::new();
         for (start, end) in spans.into_values() {
-            let tags = self.node.mirrors.tags(start, end.index - start.index).await.map_err(disk_error)?;
-            counters.insert(start, tags.into_iter().map(|(_, version)| version.counter()).collect());
+            let tags = self
+                .node
+                .mirrors
+                .tags(start, end.index - start.index)
+                .await
+                .map_err(disk_error)?;
+            counters.insert(
+                start,
+                tags.into_iter()
+                    .map(|(_, version)| version.counter())
+                    .collect(),
+            );
             step();
         }
-        Ok(Kept { objects, incarnation: self.node.look(|t| t.incarnation()), counters })
+        Ok(Kept {
+            objects,
+            incarnation: self.node.look(|t| t.incarnation()),
+            counters,
+        })
     }
 
-    /// Drops the other changes, and lets the kept ones go out. Does nothing if the node has departed again.
+    /// Drops the other changes, and lets the kept ones go out. Does nothing if the node has
+    /// departed again.
     pub(super) fn unpark(self: &Arc<Self>, generation: u64, kept: &Kept) {
         let mut state = self.state.lock();
         if state.generation != generation || state.parked.take().is_none() {
@@ -121,8 +182,16 @@ impl DiskShared {
         let missed = self.missed(&state);
         state.removed.clear();
         let dropped = state.wb.keep_only(&kept.objects, &missed);
-        dropped.blocks.into_iter().for_each(|blocks| state.allocator.abandon(blocks));
-        let broken = Vec::from_iter(dropped.broken.iter().filter_map(|flush| state.flushes.remove(flush)));
+        dropped
+            .blocks
+            .into_iter()
+            .for_each(|blocks| state.allocator.abandon(blocks));
+        let broken = Vec::from_iter(
+            dropped
+                .broken
+                .iter()
+                .filter_map(|flush| state.flushes.remove(flush)),
+        );
         state.broken.extend(broken);
         let (mut settled, again) = state.wb.resume(&|block| kept.counter_of(block));
         (state.again, state.incarnation) = (again, kept.incarnation);

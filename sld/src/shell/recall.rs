@@ -1,7 +1,7 @@
 //! Runs the recalls that `blocks::recalls` paces, and lets callers wait for them.
 //!
-//! A search waits while its operation holds tokens, and another node may need one of them to free a file. So that node must answer
-//! when its work stands still.
+//! A search waits while its operation holds tokens, and another node may need one of them to free a
+//! file. So that node must answer when its work stands still.
 
 use super::disk::{DiskShared, PulsarDisk};
 use crate::api::DiskError;
@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// A caller looks for space this often while a recall runs. The first blocks of a large file may be enough.
+/// A caller looks for space this often while a recall runs. The first blocks of a large file may be
+/// enough.
 const PORTION: Duration = Duration::from_millis(100);
 
 /// Sends a notice to all other nodes, and waits until they have acted on it.
@@ -30,7 +31,12 @@ pub(super) struct Recaller {
 
 impl DiskShared {
     pub(super) fn may_recall(&self) -> bool {
-        self.recaller.send.get().is_some() && !self.recaller.recalls.lock().is_resting(self.node.cluster.now())
+        self.recaller.send.get().is_some()
+            && !self
+                .recaller
+                .recalls
+                .lock()
+                .is_resting(self.node.cluster.now())
     }
 
     pub(super) fn request_recall(self: &Arc<Self>) -> RecallId {
@@ -66,12 +72,21 @@ impl DiskShared {
                 news.await;
             }
         };
-        let has_ended = waiting_for(Cause::Notice, pin!(timeout(PORTION, ended))).await.is_ok();
-        if self.node.is_stopped() { Err(DiskError::Shutdown) } else { Ok(has_ended) }
+        let has_ended = waiting_for(Cause::Notice, pin!(timeout(PORTION, ended)))
+            .await
+            .is_ok();
+        if self.node.is_stopped() {
+            Err(DiskError::Shutdown)
+        } else {
+            Ok(has_ended)
+        }
     }
 
     pub(super) fn judge_recall(&self, has_helped: bool) {
-        self.recaller.recalls.lock().judge(self.node.cluster.now(), has_helped);
+        self.recaller
+            .recalls
+            .lock()
+            .judge(self.node.cluster.now(), has_helped);
     }
 
     pub(super) async fn recall_frees(self: &Arc<Self>) -> Result<(), DiskError> {
@@ -102,7 +117,8 @@ impl DiskShared {
 }
 
 impl PulsarDisk {
-    /// Sets the function that makes all other nodes free their removed files, and then call [`PulsarDisk::flush_frees`].
+    /// Sets the function that makes all other nodes free their removed files, and then call
+    /// [`PulsarDisk::flush_frees`].
     pub fn on_lack(&self, recall: Recall) {
         let _ = self.shared.recaller.send.set(recall);
     }

@@ -1,9 +1,13 @@
-//! Proves that mirrors are empty, and gives them back to the pool. `docs/protocol.md` describes the steps.
+//! Proves that mirrors are empty, and gives them back to the pool. `docs/protocol.md` describes the
+//! steps.
 //!
 //! Invariants:
-//! - A node that has given a [`Promise`] allocates nothing in its mirrors until its allocator has entered a later revision.
-//! - The proof holds for one revision, and the configuration ignores the release in any other. So no node stores anything.
-//! - Every promise ends: if the coordinator does not end the revision, the node that has promised does.
+//! - A node that has given a [`Promise`] allocates nothing in its mirrors until its allocator has
+//!   entered a later revision.
+//! - The proof holds for one revision, and the configuration ignores the release in any other. So
+//!   no node stores anything.
+//! - Every promise ends: if the coordinator does not end the revision, the node that has promised
+//!   does.
 //!
 //! Excludes: the messages between the nodes, and the choice of the mirrors (both in `node`).
 
@@ -11,7 +15,9 @@ use super::disk::{DiskShared, PulsarDisk};
 use super::lease::object;
 use crate::api::{DiskError, ObjectId};
 use cluster::config::PoolCommand;
-use cluster::{BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision, VecMap, VecSet};
+use cluster::{
+    BlockNo, BoxFuture, Command, Config, FsId, Layer, MirrorId, NodeId, Revision, VecMap, VecSet,
+};
 use mirror::{Kind, REGION_BLOCKS};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -56,21 +62,30 @@ impl PulsarDisk {
         Box::pin(async move {
             let config = self.shared.config();
             let spaces = self.shared.spaces(&config).await?;
-            let empty = spaces.into_iter().filter(|(_, space)| space.free == space.blocks).map(|(mirror, _)| mirror);
+            let empty = spaces
+                .into_iter()
+                .filter(|(_, space)| space.free == space.blocks)
+                .map(|(mirror, _)| mirror);
             Ok(config.releasable_of(self.shared.fs, &empty.collect()))
         })
     }
 
-    /// Gives a promise. Returns those of its mirrors in which this node has no unfinished allocation, write or free.
-    /// Returns `None` unless this node has recovered in the promise's revision.
+    /// Gives a promise. Returns those of its mirrors in which this node has no unfinished
+    /// allocation, write or free. Returns `None` unless this node has recovered in the promise's
+    /// revision.
     pub fn promise(&self, promise: &Promise) -> Option<VecSet<MirrorId>> {
         let (shared, revision) = (&self.shared, promise.revision);
         let view = shared.node.cluster.view().borrow().clone();
-        let is_ready =
-            view.member && view.config.revision() == revision && view.recovered >= Layer::Sld && view.config.can_shrink();
+        let is_ready = view.member
+            && view.config.revision() == revision
+            && view.recovered >= Layer::Sld
+            && view.config.can_shrink();
         let mut state = shared.state.lock();
         let is_first = !state.allocator.is_withholding();
-        if !is_ready || promise.fs != shared.fs || !state.allocator.withhold(revision, &promise.mirrors) {
+        if !is_ready
+            || promise.fs != shared.fs
+            || !state.allocator.withhold(revision, &promise.mirrors)
+        {
             return None;
         }
         let mut idle = &promise.mirrors - &state.wb.dirty_mirrors();
@@ -86,9 +101,11 @@ impl PulsarDisk {
         Some(idle)
     }
 
-    /// Gives those of the mirrors back to the pool that are empty, and returns them. The caller may drop the future at any time.
+    /// Gives those of the mirrors back to the pool that are empty, and returns them. The caller may
+    /// drop the future at any time.
     ///
-    /// `ask` must call [`PulsarDisk::promise`] on all nodes, this one included, and return their answers.
+    /// `ask` must call [`PulsarDisk::promise`] on all nodes, this one included, and return their
+    /// answers.
     ///
     /// # Errors
     /// If the cluster cannot decide now. The caller can try again.
@@ -101,10 +118,18 @@ impl PulsarDisk {
             let shared = &self.shared;
             let mirrors = shared.without_tagged(mirrors).await;
             let mut views = shared.node.cluster.view();
-            let _ = tokio::time::timeout(PROMISE_MAX, views.wait_for(|view| view.recovered == Layer::Fs)).await;
+            let _ = tokio::time::timeout(
+                PROMISE_MAX,
+                views.wait_for(|view| view.recovered == Layer::Fs),
+            )
+            .await;
             let view = views.borrow().clone();
             let (config, revision) = (&view.config, view.config.revision());
-            if !(view.member && view.recovered == Layer::Fs && config.can_shrink() && config.nodes.values().all(|node| node.up)) {
+            if !(view.member
+                && view.recovered == Layer::Fs
+                && config.can_shrink()
+                && config.nodes.values().all(|node| node.up))
+            {
                 return Err(ReleaseError::NotReady);
             }
             let mirrors = config.releasable_of(shared.fs, &mirrors);
@@ -112,16 +137,24 @@ impl PulsarDisk {
                 return Ok(mirrors);
             }
             let idle_everywhere = |mirrors: VecSet<MirrorId>| {
-                let answers = ask(Promise { fs: shared.fs, revision, mirrors: mirrors.clone() });
+                let answers = ask(Promise {
+                    fs: shared.fs,
+                    revision,
+                    mirrors: mirrors.clone(),
+                });
                 async move {
                     let answers = answers.await;
-                    config.nodes.keys().try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
+                    config
+                        .nodes
+                        .keys()
+                        .try_fold(mirrors, |idle, node| Some(&idle & answers.get(node)?))
                 }
             };
             let proof = async {
                 let idle = idle_everywhere(mirrors).await?;
                 let empty = shared.empty_on_all_copies(config, idle).await;
-                // A free may have reached all copies while its writer still waits for the acknowledgement.
+                // A free may have reached all copies while its writer still waits for the
+                // acknowledgement.
                 idle_everywhere(empty).await
             };
             let proven = tokio::select! {
@@ -129,8 +162,12 @@ impl PulsarDisk {
                 () = shared.end_of(revision) => None,
                 proven = proof => proven,
             };
-            shared.end_revision(revision, proven.clone().unwrap_or_default()).await;
-            proven.filter(|mirrors| mirrors.iter().all(|mirror| shared.is_released(*mirror))).ok_or(ReleaseError::Interrupted)
+            shared
+                .end_revision(revision, proven.clone().unwrap_or_default())
+                .await;
+            proven
+                .filter(|mirrors| mirrors.iter().all(|mirror| shared.is_released(*mirror)))
+                .ok_or(ReleaseError::Interrupted)
         })
     }
 }
@@ -146,28 +183,51 @@ impl DiskShared {
         state.wb.is_dirty(object) || state.cache.has_object(object)
     }
 
-    /// Ends the promises of earlier revisions, and the leases in mirrors that have gone back to the pool.
+    /// Ends the promises of earlier revisions, and the leases in mirrors that have gone back to the
+    /// pool.
     pub(super) fn forget_released(&self, config: &Config) {
         let regions = {
             let mut state = self.state.lock();
-            state.last_free.retain(|mirror, _| !config.is_released(*mirror));
-            let denied: Vec<_> = state.leases.keys().copied().filter(|region| config.is_released(region.0)).collect();
-            for waiting in denied.iter().filter_map(|region| state.leases.remove(region)) {
+            state
+                .last_free
+                .retain(|mirror, _| !config.is_released(*mirror));
+            let denied: Vec<_> = state
+                .leases
+                .keys()
+                .copied()
+                .filter(|region| config.is_released(region.0))
+                .collect();
+            for waiting in denied
+                .iter()
+                .filter_map(|region| state.leases.remove(region))
+            {
                 waiting.tell(super::lease::Leased::No);
             }
-            state.allocator.enter(config.revision(), |mirror| !config.is_released(mirror))
+            state
+                .allocator
+                .enter(config.revision(), |mirror| !config.is_released(mirror))
         };
         for region in regions {
-            self.node.step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));
+            self.node
+                .step(|t, now, step| t.with(now, step, |h, out| h.give_up(object(region), out)));
         }
     }
 
-    /// Leaves out mirrors with a single copy whose tags show blocks in use. No second bitmap would reveal a damaged one there.
+    /// Leaves out mirrors with a single copy whose tags show blocks in use. No second bitmap would
+    /// reveal a damaged one there.
     async fn without_tagged(&self, mirrors: &VecSet<MirrorId>) -> VecSet<MirrorId> {
         let (config, mut untagged) = (self.config(), mirrors.clone());
-        for (id, mirror) in config.mirrors.iter().filter(|(id, mirror)| mirrors.contains(id) && mirror.members.len() == 1) {
+        for (id, mirror) in config
+            .mirrors
+            .iter()
+            .filter(|(id, mirror)| mirrors.contains(id) && mirror.members.len() == 1)
+        {
             for first in (0..mirror.blocks).step_by(REGION_BLOCKS as usize) {
-                let tags = self.node.mirrors.tags(BlockNo::new(*id, first), REGION_BLOCKS).await;
+                let tags = self
+                    .node
+                    .mirrors
+                    .tags(BlockNo::new(*id, first), REGION_BLOCKS)
+                    .await;
                 if !tags.is_ok_and(|tags| tags.iter().all(|(tag, _)| tag.kind == Kind::Free)) {
                     untagged.remove(id);
                     break;
@@ -177,10 +237,21 @@ impl DiskShared {
         untagged
     }
 
-    async fn empty_on_all_copies(&self, config: &Config, mirrors: VecSet<MirrorId>) -> VecSet<MirrorId> {
+    async fn empty_on_all_copies(
+        &self,
+        config: &Config,
+        mirrors: VecSet<MirrorId>,
+    ) -> VecSet<MirrorId> {
         let mut empty = VecSet::new();
         for (id, mirror) in config.mirrors.iter().filter(|(id, _)| mirrors.contains(id)) {
-            if self.node.mirrors.skip_empty(BlockNo::new(*id, 0)).await.index == mirror.blocks {
+            if self
+                .node
+                .mirrors
+                .skip_empty(BlockNo::new(*id, 0))
+                .await
+                .index
+                == mirror.blocks
+            {
                 empty.insert(*id);
             }
         }
@@ -189,7 +260,12 @@ impl DiskShared {
 
     /// Returns when a revision has ended, or the node stops.
     async fn end_of(&self, revision: Revision) {
-        let _ = self.node.cluster.view().wait_for(|view| view.config.revision() > revision).await;
+        let _ = self
+            .node
+            .cluster
+            .view()
+            .wait_for(|view| view.config.revision() > revision)
+            .await;
     }
 
     /// Proposes a release until the revision has ended, for whatever reason.

@@ -1,10 +1,13 @@
-//! Decides what a node keeps when it returns after the others have declared it dead. `docs/protocol.md` explains the rule.
+//! Decides what a node keeps when it returns after the others have declared it dead.
+//! `docs/protocol.md` explains the rule.
 //!
-//! The node keeps an unwritten change unless another node has used its object, or one that is tied to it. It keeps a lock unless
-//! another node has had a conflicting one. Without proof it loses both.
+//! The node keeps an unwritten change unless another node has used its object, or one that is tied
+//! to it. It keeps a lock unless another node has had a conflicting one. Without proof it loses
+//! both.
 //!
 //! Invariants:
-//! - The node first takes its locks, tokens and regions again, and then asks. So no use falls between the answer and the write.
+//! - The node first takes its locks, tokens and regions again, and then asks. So no use falls
+//!   between the answer and the write.
 //! - No operation gets a token, and no process a lock, before the file system knows of all losses.
 //!
 //! Excludes: the messages between the nodes (`node`), and the versions (`parking`).
@@ -25,7 +28,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The return gives up after this time without progress in a cluster that works. That also ends a deadlock between two returns.
+/// The return gives up after this time without progress in a cluster that works. That also ends a
+/// deadlock between two returns.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 /// The interval between two looks at the progress.
 const LOOK: Duration = Duration::from_millis(250);
@@ -34,8 +38,8 @@ const TOKENS_AHEAD: usize = 1024;
 /// The number of objects in one question.
 const QUESTION_MAX: usize = 65_536;
 
-/// The other nodes, as a node that returns sees them. Each call asks all that have been members after the epoch, for as long as
-/// that takes. It returns `None` if one of them cannot tell.
+/// The other nodes, as a node that returns sees them. Each call asks all that have been members
+/// after the epoch, for as long as that takes. It returns `None` if one of them cannot tell.
 pub trait Witnesses: Send + Sync + 'static {
     /// The locks that they have got after an epoch.
     fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>>;
@@ -94,13 +98,16 @@ pub struct Return {
     pub why: BTreeSet<Forfeit>,
 }
 
-/// The changes and locks that a returning node may keep, as far as it has proved that. It loses all others.
+/// The changes and locks that a returning node may keep, as far as it has proved that. It loses all
+/// others.
 #[derive(Default)]
 struct Proof {
-    /// The objects on which the node has taken its locks again, and no other node has had a conflicting one.
+    /// The objects on which the node has taken its locks again, and no other node has had a
+    /// conflicting one.
     locks: BTreeSet<ObjectId>,
     changes: VecMap<FsId, Kept>,
-    /// The reasons for all that is not proved, each with an object that it concerns. `None` stands for all.
+    /// The reasons for all that is not proved, each with an object that it concerns. `None` stands
+    /// for all.
     why: Vec<(Forfeit, Option<ObjectId>)>,
     tokens: Vec<Held>,
 }
@@ -121,8 +128,8 @@ struct Returning<'a> {
 type Candidates = Vec<(Arc<DiskShared>, Vec<TiedSet>)>;
 
 impl Sld {
-    /// From now on this node keeps its changes and its locks when it is declared dead, as far as the witnesses allow that.
-    /// Otherwise it drops them at once.
+    /// From now on this node keeps its changes and its locks when it is declared dead, as far as
+    /// the witnesses allow that. Otherwise it drops them at once.
     pub fn keep_across_absences(&self, locks: Arc<Locks>, witnesses: Box<dyn Witnesses>) {
         self.node.look_state(|state| state.has_return = true);
         locks.enable_parking();
@@ -136,14 +143,27 @@ async fn follow(node: Arc<Node>, locks: Arc<Locks>, witnesses: Box<dyn Witnesses
         let view = views.borrow_and_update().clone();
         if view.member && view.recovered >= Layer::Sld {
             let life = view.config.life_of(view.me);
-            let (generation, absence) = node.look_state(|state| (state.tokens.holder.generation(), state.absence.clone()));
+            let (generation, absence) =
+                node.look_state(|state| (state.tokens.holder.generation(), state.absence.clone()));
             // This also ends the node's services, before any call of theirs can continue.
             let parked_locks = locks.parked();
             let (node, locks, witnesses) = (&node, &*locks, &*witnesses);
-            let returning = Returning { node, locks, witnesses, generation, absence, parked_locks, idle: Mutex::default() };
+            let returning = Returning {
+                node,
+                locks,
+                witnesses,
+                generation,
+                absence,
+                parked_locks,
+                idle: Mutex::default(),
+            };
             // The lock service may have missed this view, and wait for the recovery of a later one.
-            let is_due =
-                returning.parked_locks.as_ref().map_or(returning.absence.is_some(), |parked| parked.incarnation == life.1);
+            let is_due = returning
+                .parked_locks
+                .as_ref()
+                .map_or(returning.absence.is_some(), |parked| {
+                    parked.incarnation == life.1
+                });
             if is_due {
                 let mut proof = Proof::default();
                 let proved = tokio::select! {
@@ -197,34 +217,53 @@ impl Returning<'_> {
 
     /// Fails if no answer of the present nodes is a proof.
     fn check_witnesses(&self) -> Result<(), Forfeit> {
-        let Some(Absence { config: before, .. }) = &self.absence else { return Ok(()) };
+        let Some(Absence { config: before, .. }) = &self.absence else {
+            return Ok(());
+        };
         if self.node.cluster.own_since() > before.life_of(self.node.cluster.local()).1 {
             return Err(Forfeit::OldMemory);
         }
-        if removed(before) == removed(&self.config()) { Ok(()) } else { Err(Forfeit::NoProof) }
+        if removed(before) == removed(&self.config()) {
+            Ok(())
+        } else {
+            Err(Forfeit::NoProof)
+        }
     }
 
     async fn prove(&self, proof: &mut Proof) -> Result<(), Forfeit> {
         let broken_locks = self.prove_locks(proof).await?;
-        let Some(Absence { config: before, .. }) = &self.absence else { return Ok(()) };
+        let Some(Absence { config: before, .. }) = &self.absence else {
+            return Ok(());
+        };
         let mut candidates = self.candidates(before, &broken_locks, proof).await?;
-        // The first answer proves nothing. It spares the wait for tokens that other nodes are busy with.
+        // The first answer proves nothing. It spares the wait for tokens that other nodes are busy
+        // with.
         self.forfeit_used(before, &mut candidates, proof).await?;
-        self.take_back(&candidates, proof).await.ok_or(Forfeit::Stalled)?;
+        self.take_back(&candidates, proof)
+            .await
+            .ok_or(Forfeit::Stalled)?;
         if !self.has(Planted::AsksFirst) {
             self.forfeit_used(before, &mut candidates, proof).await?;
         }
         for (disk, sets) in candidates {
             let objects = sets.into_iter().flat_map(|set| set.objects).collect();
-            let kept = disk.probe(objects, &|| self.step()).await.map_err(|_| Forfeit::Stalled)?;
+            let kept = disk
+                .probe(objects, &|| self.step())
+                .await
+                .map_err(|_| Forfeit::Stalled)?;
             proof.changes.insert(disk.fs, kept);
         }
         Ok(())
     }
 
-    /// Takes the parked locks again. Returns the objects of all locks at the departure that another node may have had since.
+    /// Takes the parked locks again. Returns the objects of all locks at the departure that another
+    /// node may have had since.
     async fn prove_locks(&self, proof: &mut Proof) -> Result<BTreeSet<ObjectId>, Forfeit> {
-        let Some(parked) = self.parked_locks.as_ref().filter(|parked| !parked.departed.is_empty()) else {
+        let Some(parked) = self
+            .parked_locks
+            .as_ref()
+            .filter(|parked| !parked.departed.is_empty())
+        else {
             return Ok(BTreeSet::new());
         };
         let mut lost = BTreeSet::new();
@@ -237,10 +276,19 @@ impl Returning<'_> {
         let granted = self.witnesses.grants_after(parked.epoch).await;
         self.check_witnesses()?;
         self.step();
-        let why = if granted.is_some() { Forfeit::Lock } else { Forfeit::NoProof };
+        let why = if granted.is_some() {
+            Forfeit::Lock
+        } else {
+            Forfeit::NoProof
+        };
         lost.extend(broken(parked.departed.iter().copied(), granted));
         proof.why.extend((!lost.is_empty()).then_some((why, None)));
-        proof.locks = parked.claims.iter().map(|claim| claim.target.object).filter(|object| !lost.contains(object)).collect();
+        proof.locks = parked
+            .claims
+            .iter()
+            .map(|claim| claim.target.object)
+            .filter(|object| !lost.contains(object))
+            .collect();
         Ok(lost)
     }
 
@@ -253,27 +301,52 @@ impl Returning<'_> {
     ) -> Result<Candidates, Forfeit> {
         let (config, mut candidates) = (self.config(), Candidates::new());
         for disk in self.node.disks() {
-            let sets =
-                disk.sets(config.filesystems.contains_key(&disk.fs), &|| self.step()).await.map_err(|_| Forfeit::Stalled)?;
-            let (of_services, sets): (Vec<_>, Vec<_>) = sets.into_iter().partition(|set| set.is_of_service);
+            let sets = disk
+                .sets(config.filesystems.contains_key(&disk.fs), &|| self.step())
+                .await
+                .map_err(|_| Forfeit::Stalled)?;
+            let (of_services, sets): (Vec<_>, Vec<_>) =
+                sets.into_iter().partition(|set| set.is_of_service);
             proof.forfeit(Forfeit::Service, &of_services);
-            let (me, tenancies) = (self.node.cluster.local(), &config.snapshots_of(disk.fs).tenancies);
-            let is_evicted = |project: &u32| tenancies.fences(me, *project) && !self.has(Planted::IgnoresEvictions);
-            let (evicted, mut sets): (Vec<_>, Vec<_>) =
-                sets.into_iter().partition(|set| set.tenancies.iter().flatten().any(is_evicted));
+            let (me, tenancies) = (
+                self.node.cluster.local(),
+                &config.snapshots_of(disk.fs).tenancies,
+            );
+            let is_evicted = |project: &u32| {
+                tenancies.fences(me, *project) && !self.has(Planted::IgnoresEvictions)
+            };
+            let (evicted, mut sets): (Vec<_>, Vec<_>) = sets
+                .into_iter()
+                .partition(|set| set.tenancies.iter().flatten().any(is_evicted));
             proof.forfeit(Forfeit::Tenancy, &evicted);
-            let reverts = config.safeguards.suspect.iter().chain(&config.safeguards.unacknowledged);
-            let mut reverts = reverts.filter(|(_, epoch)| **epoch > before.epoch).filter_map(|(id, _)| config.mirrors.get(id));
-            if !config.filesystems.contains_key(&disk.fs) || reverts.any(|mirror| mirror.fs == disk.fs) {
+            let reverts = config
+                .safeguards
+                .suspect
+                .iter()
+                .chain(&config.safeguards.unacknowledged);
+            let mut reverts = reverts
+                .filter(|(_, epoch)| **epoch > before.epoch)
+                .filter_map(|(id, _)| config.mirrors.get(id));
+            if !config.filesystems.contains_key(&disk.fs)
+                || reverts.any(|mirror| mirror.fs == disk.fs)
+            {
                 proof.forfeit(Forfeit::Reverted, &sets);
             } else if config.snapshots_of(disk.fs).made != before.snapshots_of(disk.fs).made
                 && !self.has(Planted::IgnoresSnapshots)
             {
                 proof.forfeit(Forfeit::Snapshot, &sets);
             } else {
-                // A lock may have guarded any change, except in a directory that this node has had for itself.
-                if broken_locks.iter().any(|object| fs_of(&config, *object) == Some(disk.fs)) {
-                    sets.retain(|set| set.tenancies.iter().all(|own| own.is_some_and(|own| tenancies.is_alone(me, own))));
+                // A lock may have guarded any change, except in a directory that this node has had
+                // for itself.
+                if broken_locks
+                    .iter()
+                    .any(|object| fs_of(&config, *object) == Some(disk.fs))
+                {
+                    sets.retain(|set| {
+                        set.tenancies
+                            .iter()
+                            .all(|own| own.is_some_and(|own| tenancies.is_alone(me, own)))
+                    });
                 }
                 candidates.extend((!sets.is_empty()).then_some((disk, sets)));
             }
@@ -286,11 +359,15 @@ impl Returning<'_> {
         while !candidates.is_empty() && self.node.look(|t| t.holder.zombies()) {
             tokio::time::sleep(LEASE_POLL).await;
         }
-        let objects: BTreeSet<ObjectId> =
-            candidates.iter().flat_map(|(_, sets)| sets).flat_map(|set| set.objects.clone()).collect();
+        let objects: BTreeSet<ObjectId> = candidates
+            .iter()
+            .flat_map(|(_, sets)| sets)
+            .flat_map(|set| set.objects.clone())
+            .collect();
         let wants = Vec::from_iter(objects.into_iter().map(|object| (object, Mode::Exclusive)));
         for some in wants.chunks(TOKENS_AHEAD) {
-            self.node.step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(some, out)));
+            self.node
+                .step(|t, now, step| t.with(now, step, |h, out| h.ask_ahead(some, out)));
             for &(object, mode) in some {
                 self.node.wait_token(object, mode, self.generation).await?;
                 // The parked versions reach the disks without a commit under this grant.
@@ -304,7 +381,11 @@ impl Returning<'_> {
             }
         }
         for (disk, sets) in candidates {
-            for region in sets.iter().flat_map(|set| set.allocates_in.iter().copied()).collect::<BTreeSet<_>>() {
+            for region in sets
+                .iter()
+                .flat_map(|set| set.allocates_in.iter().copied())
+                .collect::<BTreeSet<_>>()
+            {
                 disk.steal(region).await;
                 self.step();
             }
@@ -313,17 +394,41 @@ impl Returning<'_> {
     }
 
     /// Removes the sets whose objects or regions other nodes have used.
-    async fn forfeit_used(&self, before: &Config, candidates: &mut Candidates, proof: &mut Proof) -> Result<(), Forfeit> {
-        let needs: BTreeSet<ObjectId> = candidates.iter().flat_map(|(_, sets)| sets).flat_map(TiedSet::needs).collect();
+    async fn forfeit_used(
+        &self,
+        before: &Config,
+        candidates: &mut Candidates,
+        proof: &mut Proof,
+    ) -> Result<(), Forfeit> {
+        let needs: BTreeSet<ObjectId> = candidates
+            .iter()
+            .flat_map(|(_, sets)| sets)
+            .flat_map(TiedSet::needs)
+            .collect();
         let (node, mut used) = (self.node.cluster.local(), BTreeSet::new());
-        let (own, absent) = (self.node.mirrors.completions(node), before.life_of(node).1..self.config().life_of(node).1);
+        let (own, absent) = (
+            self.node.mirrors.completions(node),
+            before.life_of(node).1..self.config().life_of(node).1,
+        );
         let is_known = |seen: &Completion| {
             !absent.contains(&seen.writer)
-                || own.iter().any(|own| (own.writer, own.mirror) == (seen.writer, seen.mirror) && own.groups >= seen.groups)
+                || own.iter().any(|own| {
+                    (own.writer, own.mirror) == (seen.writer, seen.mirror)
+                        && own.groups >= seen.groups
+                })
         };
         for some in Vec::from_iter(needs).chunks(QUESTION_MAX) {
-            let question = UsedAfter { node, epoch: before.epoch, objects: some.to_vec() };
-            for answer in self.witnesses.used_after(question).await.ok_or(Forfeit::NoProof)? {
+            let question = UsedAfter {
+                node,
+                epoch: before.epoch,
+                objects: some.to_vec(),
+            };
+            for answer in self
+                .witnesses
+                .used_after(question)
+                .await
+                .ok_or(Forfeit::NoProof)?
+            {
                 if !answer.completions.iter().all(is_known) {
                     return Err(Forfeit::OldMemory);
                 }
@@ -335,9 +440,13 @@ impl Returning<'_> {
         tracing::debug!(?used, "other nodes have used these during the absence");
         candidates.retain_mut(|(_, sets)| {
             if self.has(Planted::IgnoresTies) {
-                sets.iter_mut().for_each(|set| set.objects.retain(|object| !used.contains(object)));
+                sets.iter_mut()
+                    .for_each(|set| set.objects.retain(|object| !used.contains(object)));
             }
-            proof.forfeit(Forfeit::Used, &Vec::from_iter(sets.extract_if(.., |set| set.needs().any(|o| used.contains(&o)))));
+            proof.forfeit(
+                Forfeit::Used,
+                &Vec::from_iter(sets.extract_if(.., |set| set.needs().any(|o| used.contains(&o)))),
+            );
             !sets.is_empty()
         });
         Ok(())
@@ -345,12 +454,21 @@ impl Returning<'_> {
 
     /// Drops all that is not proved, and lets the programs continue.
     fn conclude(&self, proof: Proof) {
-        let (nothing, disks, mut report, mut losers) = (Kept::default(), self.node.disks(), Return::default(), BTreeSet::new());
+        let (nothing, disks, mut report, mut losers) = (
+            Kept::default(),
+            self.node.disks(),
+            Return::default(),
+            BTreeSet::new(),
+        );
         let kept_by = |disk: &DiskShared| proof.changes.get(&disk.fs).unwrap_or(&nothing);
-        for disk in disks.iter().filter(|disk| disk.state.lock().parked.is_some()) {
+        for disk in disks
+            .iter()
+            .filter(|disk| disk.state.lock().parked.is_some())
+        {
             let unsaved = disk.missed(&disk.state.lock());
-            let (kept, dropped): (Vec<_>, Vec<_>) =
-                unsaved.into_iter().partition(|object| kept_by(disk).objects.contains(object));
+            let (kept, dropped): (Vec<_>, Vec<_>) = unsaved
+                .into_iter()
+                .partition(|object| kept_by(disk).objects.contains(object));
             report.kept += kept.len();
             losers.extend(dropped);
         }
@@ -360,23 +478,43 @@ impl Returning<'_> {
         let locked: BTreeSet<ObjectId> = claims.map(|claim| claim.target.object).collect();
         report.lost_locks = locked.iter().filter(|object| is_lost(**object)).count();
         (report.kept_locks, report.dropped) = (locked.len() - report.lost_locks, losers.len());
-        let is_felt = |object: &Option<ObjectId>| object.map_or(report.dropped + report.lost_locks > 0, |o| losers.contains(&o));
-        let why = proof.why.iter().filter(|(_, object)| is_felt(object)).map(|(why, _)| *why).collect();
+        let is_felt = |object: &Option<ObjectId>| {
+            object.map_or(report.dropped + report.lost_locks > 0, |o| {
+                losers.contains(&o)
+            })
+        };
+        let why = proof
+            .why
+            .iter()
+            .filter(|(_, object)| is_felt(object))
+            .map(|(why, _)| *why)
+            .collect();
         self.locks.lose_parked(&is_lost);
-        disks.iter().for_each(|disk| disk.unpark(self.generation, kept_by(disk)));
+        disks
+            .iter()
+            .for_each(|disk| disk.unpark(self.generation, kept_by(disk)));
         let is_back = self.node.look_state(|state| {
-            state.absence.take_if(|_| state.tokens.holder.generation() == self.generation);
+            state
+                .absence
+                .take_if(|_| state.tokens.holder.generation() == self.generation);
             state.absence.is_none()
         });
         drop(proof.tokens);
         // Changes that are still parked depend on the locks at the first departure.
-        self.parked_locks.iter().filter(|_| is_back).for_each(|parked| self.locks.unpark(parked.incarnation));
+        self.parked_locks
+            .iter()
+            .filter(|_| is_back)
+            .for_each(|parked| self.locks.unpark(parked.incarnation));
         self.witnesses.returned(Return { why, ..report });
     }
 }
 
 impl Proof {
     fn forfeit(&mut self, why: Forfeit, sets: &[TiedSet]) {
-        self.why.extend(sets.iter().flat_map(|set| &set.objects).map(|object| (why, Some(*object))));
+        self.why.extend(
+            sets.iter()
+                .flat_map(|set| &set.objects)
+                .map(|object| (why, Some(*object))),
+        );
     }
 }

@@ -21,7 +21,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Wanted {
     /// Up to `count` blocks anywhere.
-    Blocks { use_: Use, near: Option<BlockNo>, count: u32 },
+    Blocks {
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    },
     /// Up to `count` blocks in a window.
     Window { place: InWindow, count: u32 },
     /// A region in one mirror, for later allocations.
@@ -31,7 +35,12 @@ pub(super) enum Wanted {
 }
 
 impl DiskShared {
-    pub(super) fn try_alloc(self: &Arc<Self>, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
+    pub(super) fn try_alloc(
+        self: &Arc<Self>,
+        use_: Use,
+        near: Option<BlockNo>,
+        count: u32,
+    ) -> Option<Extent> {
         if !self.node.serving() {
             return None;
         }
@@ -46,8 +55,12 @@ impl DiskShared {
             // This leases ahead of need, and only regions that no other node has.
             let disk = self.clone();
             self.node.spawn(async move {
-                let Ok(_one) = disk.leasing.try_lock() else { return };
-                let _ = disk.lease_one(use_, mirror, Asking::Ahead, &mut Search::new(Goal::Wish)).await;
+                let Ok(_one) = disk.leasing.try_lock() else {
+                    return;
+                };
+                let _ = disk
+                    .lease_one(use_, mirror, Asking::Ahead, &mut Search::new(Goal::Wish))
+                    .await;
                 disk.state.lock().allocator.tried(use_, mirror);
                 disk.give_back_surplus();
             });
@@ -55,9 +68,14 @@ impl DiskShared {
         Some(extent)
     }
 
-    pub(super) async fn search(self: &Arc<Self>, goal: Goal, wanted: Wanted) -> Result<Extent, DiskError> {
+    pub(super) async fn search(
+        self: &Arc<Self>,
+        goal: Goal,
+        wanted: Wanted,
+    ) -> Result<Extent, DiskError> {
         let generation = self.node.look(|t| t.holder.generation());
-        let (mut search, mut last, mut search_lock) = (Search::new(goal), Lease::from(Found::Nothing), None);
+        let (mut search, mut last, mut search_lock) =
+            (Search::new(goal), Lease::from(Found::Nothing), None);
         let mut recall = None;
         loop {
             if let Some(extent) = self.take(wanted, &search) {
@@ -80,10 +98,16 @@ impl DiskShared {
                 match next {
                     Next::AwaitCluster => drop(self.node.wait_serving().await?),
                     Next::AwaitLock => search_lock = Some(self.leasing.lock().await),
-                    Next::AwaitPromise => self.pause_after(|view| view.config.revision() > now.entered).await,
+                    Next::AwaitPromise => {
+                        self.pause_after(|view| view.config.revision() > now.entered)
+                            .await
+                    }
                     Next::AwaitPool => self.await_view(|view| view.config != config).await,
                     Next::AwaitFrees => {
-                        if !self.await_recall(*recall.get_or_insert_with(|| self.request_recall())).await? {
+                        if !self
+                            .await_recall(*recall.get_or_insert_with(|| self.request_recall()))
+                            .await?
+                        {
                             return Ok(Found::Late(Cause::Notice).into());
                         }
                     }
@@ -109,14 +133,18 @@ impl DiskShared {
         }
     }
 
-    /// Notes an allocation as a use of its region. Call this under the disk's lock, so that the region cannot leave first.
+    /// Notes an allocation as a use of its region. Call this under the disk's lock, so that the
+    /// region cannot leave first.
     pub(super) fn used(&self, extent: Option<Extent>) -> Option<Extent> {
         extent.inspect(|extent| self.node.uses.lock().note(region_of(extent.start)))
     }
 
     /// Looks at the allocator as a search sees it.
     pub(super) fn seen_by<T>(&self, search: &Search, look: impl FnOnce(&Allocator) -> T) -> T {
-        self.state.lock().allocator.for_goal(search.goal(), |allocator| look(allocator))
+        self.state
+            .lock()
+            .allocator
+            .for_goal(search.goal(), |allocator| look(allocator))
     }
 
     /// Allocates in the regions that this node has.
@@ -126,20 +154,42 @@ impl DiskShared {
             _ if !self.node.serving() => None,
             Wanted::Blocks { use_, count, .. } if search.is_in_suspects() => {
                 let suspects = self.config().suspects(self.fs);
-                self.used(self.state.lock().allocator.for_goal(goal, |own| own.alloc_despite(&suspects, use_, count)))
+                self.used(
+                    self.state
+                        .lock()
+                        .allocator
+                        .for_goal(goal, |own| own.alloc_despite(&suspects, use_, count)),
+                )
             }
-            Wanted::Blocks { use_, near, count } if goal.passes_floor() => self
-                .try_alloc(use_, near, count)
-                .or_else(|| self.used(self.state.lock().allocator.for_goal(goal, |own| own.alloc(use_, near, count)))),
+            Wanted::Blocks { use_, near, count } if goal.passes_floor() => {
+                self.try_alloc(use_, near, count).or_else(|| {
+                    self.used(
+                        self.state
+                            .lock()
+                            .allocator
+                            .for_goal(goal, |own| own.alloc(use_, near, count)),
+                    )
+                })
+            }
             Wanted::Blocks { use_, near, count } => self.try_alloc(use_, near, count),
-            Wanted::Window { place, count } => self.used(self.state.lock().allocator.alloc_in_window(place, count)),
+            Wanted::Window { place, count } => {
+                self.used(self.state.lock().allocator.alloc_in_window(place, count))
+            }
             Wanted::Region { .. } | Wanted::OtherPeers(_) => None,
         }
     }
 
-    async fn lease(self: &Arc<Self>, wanted: Wanted, asking: Asking, search: &mut Search) -> Result<Lease, DiskError> {
+    async fn lease(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        asking: Asking,
+        search: &mut Search,
+    ) -> Result<Lease, DiskError> {
         match wanted {
-            Wanted::Blocks { use_, near, .. } => self.lease_one(use_, near.map(|near| near.mirror), asking, search).await,
+            Wanted::Blocks { use_, near, .. } => {
+                self.lease_one(use_, near.map(|near| near.mirror), asking, search)
+                    .await
+            }
             Wanted::Window { place, .. } => self.lease_for_window(place, search).await,
             Wanted::Region { use_, mirror } => self.lease_in(use_, mirror, search).await,
             Wanted::OtherPeers(mirror) => self.lease_for_stream(mirror, search).await,
@@ -148,18 +198,28 @@ impl DiskShared {
 
     fn situation(&self, config: &Arc<Config>, goal: Goal) -> Situation {
         // During a zeroing these facts cost a run of the planner, so all searches share them.
-        let known = self.planned.lock().clone().filter(|(known, _)| Arc::ptr_eq(known, config));
+        let known = self
+            .planned
+            .lock()
+            .clone()
+            .filter(|(known, _)| Arc::ptr_eq(known, config));
         let (_, planned) = known.unwrap_or_else(|| {
             let planned = Situation {
                 revision: config.revision(),
                 free_space: config.space_for(self.fs),
                 space_soon: config.space_soon_for(self.fs),
                 is_early: config.is_early_to_extend(self.fs),
-                has_away: self.mirrors_in(config).iter().any(|(mirror, _)| !is_within_reach(config, *mirror)),
+                has_away: self
+                    .mirrors_in(config)
+                    .iter()
+                    .any(|(mirror, _)| !is_within_reach(config, *mirror)),
                 has_suspects: !config.suspects(self.fs).is_empty(),
                 ..Situation::default()
             };
-            self.planned.lock().insert((config.clone(), planned)).clone()
+            self.planned
+                .lock()
+                .insert((config.clone(), planned))
+                .clone()
         });
         let (is_cut_off, may_recall) = (!self.node.serving(), self.may_recall());
         let allocator = &mut self.state.lock().allocator;
@@ -178,15 +238,25 @@ impl DiskShared {
     async fn count(&self, search: &Search) -> Result<Found, DiskError> {
         let (spaces, late) = self.open_spaces(search).await?;
         let has_hope = self.seen_by(search, |own| {
-            offers(&spaces).any(|(region, free)| search.has_hope(region, free) && own.may_gain(region, free))
+            offers(&spaces)
+                .any(|(region, free)| search.has_hope(region, free) && own.may_gain(region, free))
         });
-        Ok(late.unwrap_or(if has_hope { Found::Something } else { Found::Nothing }))
+        Ok(late.unwrap_or(if has_hope {
+            Found::Something
+        } else {
+            Found::Nothing
+        }))
     }
 
-    /// Waits a limited time for a view in which the tokens have recovered. Until then, free regions would look taken.
+    /// Waits a limited time for a view in which the tokens have recovered. Until then, free regions
+    /// would look taken.
     async fn await_view(&self, is_due: impl Fn(&View) -> bool) {
         let mut views = self.node.cluster.view();
-        let _ = tokio::time::timeout(PATIENCE, views.wait_for(|view| view.recovered >= Layer::Sld && is_due(view))).await;
+        let _ = tokio::time::timeout(
+            PATIENCE,
+            views.wait_for(|view| view.recovered >= Layer::Sld && is_due(view)),
+        )
+        .await;
     }
 
     /// Like `await_view`, and then gives the allocator the time to follow.
@@ -197,12 +267,21 @@ impl DiskShared {
 
     /// Asks the pool for more mirrors than `config` has.
     async fn extend(&self, config: &Config) -> Found {
-        let Some(growth) = cluster::planner::growth(config, self.fs) else { return Found::Nothing };
+        let Some(growth) = cluster::planner::growth(config, self.fs) else {
+            return Found::Nothing;
+        };
         let answer = self.node.cluster.propose(growth).await;
         self.await_view(|_| true).await;
-        let is_refused = matches!(answer, Ok(Applied::Refused(_)) | Err(ProposeError::Refused(_)));
+        let is_refused = matches!(
+            answer,
+            Ok(Applied::Refused(_)) | Err(ProposeError::Refused(_))
+        );
         // Another change may have come first, perhaps the growth that another node has asked for.
-        if is_refused && *self.config() == *config { Found::Nothing } else { Found::Something }
+        if is_refused && *self.config() == *config {
+            Found::Nothing
+        } else {
+            Found::Something
+        }
     }
 
     /// Makes pending frees durable.

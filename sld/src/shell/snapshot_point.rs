@@ -1,9 +1,11 @@
-//! Stops the writers of a file system for a *snapshot point*, the instant that a snapshot shows. `docs/protocol.md` describes the
-//! steps.
+//! Stops the writers of a file system for a *snapshot point*, the instant that a snapshot shows.
+//! `docs/protocol.md` describes the steps.
 //!
 //! Invariants:
-//! - The commit barrier opens only when the configuration shows the end of its attempt, and never on a timer alone.
-//! - This node's clock is past the counter of each snapshot before a commit that knows the snapshot.
+//! - The commit barrier opens only when the configuration shows the end of its attempt, and never
+//!   on a timer alone.
+//! - This node's clock is past the counter of each snapshot before a commit that knows the
+//!   snapshot.
 //! - A snapshot point waits for no operation and no token.
 //!
 //! Excludes: the messages between the nodes (`node`), and the blocks that a snapshot keeps (`fs`).
@@ -18,9 +20,11 @@ use cluster::{BoxFuture, Command, Config, Instant};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The limit on dirty bytes just before a snapshot point. The writers wait while the node flushes these.
+/// The limit on dirty bytes just before a snapshot point. The writers wait while the node flushes
+/// these.
 const DIRTY_BYTES: usize = 2 << 20;
-/// A lower limit stays for this time after each request, because other nodes may take longer for their flushes.
+/// A lower limit stays for this time after each request, because other nodes may take longer for
+/// their flushes.
 const NARROW: Duration = Duration::from_secs(5);
 /// After this time behind the commit barrier, a node ends the attempt itself.
 const HOLD_MAX: Duration = Duration::from_secs(5);
@@ -38,7 +42,8 @@ pub(super) struct CommitBarrier {
     pub(super) narrowing: Narrowing,
 }
 
-/// A falling limit on dirty bytes. A sudden one would stop the writers until the disks have taken the whole write-behind.
+/// A falling limit on dirty bytes. A sudden one would stop the writers until the disks have taken
+/// the whole write-behind.
 #[derive(Debug, Default)]
 pub(super) struct Narrowing {
     bytes: usize,
@@ -47,12 +52,19 @@ pub(super) struct Narrowing {
 
 impl Narrowing {
     pub(super) fn limit(&self, usual: usize, now: Instant) -> usize {
-        if now < self.until { usual.min(self.bytes.max(DIRTY_BYTES)) } else { usual }
+        if now < self.until {
+            usual.min(self.bytes.max(DIRTY_BYTES))
+        } else {
+            usual
+        }
     }
 
     /// Lowers the limit to the bytes that are dirty now. Returns whether it has reached its floor.
     fn tighten(&mut self, dirty: usize, now: Instant) -> bool {
-        *self = Narrowing { bytes: self.limit(dirty, now), until: now + NARROW };
+        *self = Narrowing {
+            bytes: self.limit(dirty, now),
+            until: now + NARROW,
+        };
         self.bytes <= DIRTY_BYTES
     }
 
@@ -70,16 +82,21 @@ impl CommitBarrier {
 }
 
 impl DiskShared {
-    /// Takes over the snapshots of a configuration, and opens the commit barrier if its attempt has ended.
+    /// Takes over the snapshots of a configuration, and opens the commit barrier if its attempt has
+    /// ended.
     pub(super) fn follow_snapshots(&self, config: &Config) {
         let (attempt, snapshots) = (config.attempt(self.fs), config.snapshots_of(self.fs));
         let mut state = self.state.lock();
         let commit_barrier = &mut state.commit_barrier;
         // A disk starts with the newest view, which the node's task may not have reached.
-        if (attempt, snapshots.revision) < (commit_barrier.attempt, commit_barrier.snapshots.revision) {
+        if (attempt, snapshots.revision)
+            < (commit_barrier.attempt, commit_barrier.snapshots.revision)
+        {
             return;
         }
-        self.node.mirrors.witness(snapshots.all.last().map_or(0, |newest| newest.counter));
+        self.node
+            .mirrors
+            .witness(snapshots.all.last().map_or(0, |newest| newest.counter));
         if snapshots.made != commit_barrier.snapshots.made {
             commit_barrier.young = Young::default();
         }
@@ -87,7 +104,11 @@ impl DiskShared {
             commit_barrier.snapshots = Arc::new(snapshots.clone());
         }
         if attempt != commit_barrier.attempt {
-            (commit_barrier.attempt, commit_barrier.is_closed, commit_barrier.narrowing) = (attempt, false, Narrowing::default());
+            (
+                commit_barrier.attempt,
+                commit_barrier.is_closed,
+                commit_barrier.narrowing,
+            ) = (attempt, false, Narrowing::default());
         }
         commit_barrier.life = config.life_of(self.node.cluster.local());
         state.allocator.set_floor(has_floor(snapshots));
@@ -107,12 +128,16 @@ impl DiskShared {
     }
 
     pub(super) async fn until_snapshot_point(&self) {
-        self.until_commit_barrier(|commit_barrier| !commit_barrier.is_closed).await;
+        self.until_commit_barrier(|commit_barrier| !commit_barrier.is_closed)
+            .await;
     }
 
     pub(super) fn maybe_old(&self, blocks: Extent) -> Vec<Extent> {
         let (state, mut old) = (self.state.lock(), Vec::<Extent>::new());
-        for start in blocks.blocks().filter(|block| !state.commit_barrier.young.has(*block)) {
+        for start in blocks
+            .blocks()
+            .filter(|block| !state.commit_barrier.young.has(*block))
+        {
             match old.last_mut() {
                 _ if state.wb.touches(Extent { start, len: 1 }) => {}
                 Some(last) if last.end() == start => last.len += 1,
@@ -128,7 +153,10 @@ impl DiskShared {
     }
 
     async fn end_attempt(self: Arc<Self>, attempt: Attempt) {
-        let abandon = Command::Pool(PoolCommand::Snapshots(self.fs, SnapshotCommand::Abandon(attempt)));
+        let abandon = Command::Pool(PoolCommand::Snapshots(
+            self.fs,
+            SnapshotCommand::Abandon(attempt),
+        ));
         tokio::select! {
             biased;
             () = self.until_commit_barrier(|commit_barrier| commit_barrier.attempt != attempt) => {}
@@ -151,7 +179,10 @@ impl PulsarDisk {
             let tighten = || {
                 let mut state = shared.state.lock();
                 let dirty = state.wb.dirty_bytes();
-                state.commit_barrier.narrowing.tighten(dirty, shared.node.cluster.now())
+                state
+                    .commit_barrier
+                    .narrowing
+                    .tighten(dirty, shared.node.cluster.now())
             };
             // Each flush at least halves the limit.
             loop {
@@ -167,26 +198,38 @@ impl PulsarDisk {
         })
     }
 
-    /// Stops the writers until an attempt ends, and flushes. Returns this node's clock, or `None` if the attempt has ended.
+    /// Stops the writers until an attempt ends, and flushes. Returns this node's clock, or `None`
+    /// if the attempt has ended.
     pub fn hold_for_snapshot(&self, attempt: Attempt) -> BoxFuture<'_, Option<u64>> {
         Box::pin(async move {
             let shared = &self.shared;
-            shared.until_commit_barrier(|commit_barrier| commit_barrier.attempt >= attempt).await;
+            shared
+                .until_commit_barrier(|commit_barrier| commit_barrier.attempt >= attempt)
+                .await;
             let was_closed = {
                 let commit_barrier = &mut shared.state.lock().commit_barrier;
-                (commit_barrier.attempt == attempt).then(|| std::mem::replace(&mut commit_barrier.is_closed, true))?
+                (commit_barrier.attempt == attempt)
+                    .then(|| std::mem::replace(&mut commit_barrier.is_closed, true))?
             };
             if !was_closed {
                 shared.node.spawn(shared.clone().end_attempt(attempt));
             }
-            shared.flush_all().await.then(|| shared.node.mirrors.clock())
+            shared
+                .flush_all()
+                .await
+                .then(|| shared.node.mirrors.clock())
         })
     }
 
-    /// Waits until this node knows a revision of the snapshots, and flushes all that it has prepared for earlier ones.
+    /// Waits until this node knows a revision of the snapshots, and flushes all that it has
+    /// prepared for earlier ones.
     pub fn catch_up(&self, revision: u64) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            self.shared.until_commit_barrier(|commit_barrier| commit_barrier.snapshots.revision >= revision).await;
+            self.shared
+                .until_commit_barrier(|commit_barrier| {
+                    commit_barrier.snapshots.revision >= revision
+                })
+                .await;
             self.shared.flush_all().await
         })
     }
@@ -202,8 +245,13 @@ mod tests {
         assert!(!narrowing.tighten(40 * DIRTY_BYTES, now));
         narrowing.add(10 * DIRTY_BYTES);
         assert!(!narrowing.tighten(31 * DIRTY_BYTES, now));
-        assert_eq!([now, now + NARROW].map(|now| narrowing.limit(usual, now)), [30 * DIRTY_BYTES, usual]);
+        assert_eq!(
+            [now, now + NARROW].map(|now| narrowing.limit(usual, now)),
+            [30 * DIRTY_BYTES, usual]
+        );
         narrowing.add(usual);
-        assert!(narrowing.limit(usual, now) == DIRTY_BYTES && narrowing.tighten(2 * DIRTY_BYTES, now));
+        assert!(
+            narrowing.limit(usual, now) == DIRTY_BYTES && narrowing.tighten(2 * DIRTY_BYTES, now)
+        );
     }
 }

@@ -20,10 +20,17 @@ use tokio::time::{Instant, timeout, timeout_at};
 const USAGE_AGE: Duration = Duration::from_secs(1);
 
 impl DiskShared {
-    /// Asks the mirrors for their space in parallel. Once one mirror has replied, it does not wait long for the others.
-    pub(super) async fn spaces(&self, config: &Config) -> Result<Vec<(MirrorId, Space)>, DiskError> {
+    /// Asks the mirrors for their space in parallel. Once one mirror has replied, it does not wait
+    /// long for the others.
+    pub(super) async fn spaces(
+        &self,
+        config: &Config,
+    ) -> Result<Vec<(MirrorId, Space)>, DiskError> {
         let mut asked = self.mirrors_in(config);
-        if asked.iter().any(|(mirror, _)| is_within_reach(config, *mirror)) {
+        if asked
+            .iter()
+            .any(|(mirror, _)| is_within_reach(config, *mirror))
+        {
             asked.retain(|(mirror, _)| is_within_reach(config, *mirror));
         }
         let mut asking = JoinSet::new();
@@ -35,13 +42,21 @@ impl DiskShared {
         while !asking.is_empty() {
             let answer = match timeout_at(until, asking.join_next()).await {
                 Ok(answer) => answer,
-                Err(_) if spaces.is_empty() => waiting_for(Cause::Mirror(asked[0].0), pin!(asking.join_next())).await,
+                Err(_) if spaces.is_empty() => {
+                    waiting_for(Cause::Mirror(asked[0].0), pin!(asking.join_next())).await
+                }
                 Err(_) => break,
             };
-            let Some(Ok((mirror, blocks, space))) = answer else { continue };
+            let Some(Ok((mirror, blocks, space))) = answer else {
+                continue;
+            };
             let space = match space {
                 // Its blocks are in the pool now, where `config` does not count them.
-                Err(_) if self.is_released(mirror) => Space { blocks, free: blocks, offers: Vec::new() },
+                Err(_) if self.is_released(mirror) => Space {
+                    blocks,
+                    free: blocks,
+                    offers: Vec::new(),
+                },
                 space => space.map_err(disk_error)?,
             };
             spaces.push((mirror, space));
@@ -50,28 +65,63 @@ impl DiskShared {
         Ok(spaces)
     }
 
-    /// The space of the mirrors that a search may use. Also returns `Late` if a mirror within reach has not replied.
-    pub(super) async fn open_spaces(&self, search: &Search) -> Result<(Vec<(MirrorId, Space)>, Option<Found>), DiskError> {
+    /// The space of the mirrors that a search may use. Also returns `Late` if a mirror within reach
+    /// has not replied.
+    pub(super) async fn open_spaces(
+        &self,
+        search: &Search,
+    ) -> Result<(Vec<(MirrorId, Space)>, Option<Found>), DiskError> {
         let config = self.config();
         let (mut spaces, suspects) = (self.spaces(&config).await?, config.suspects(self.fs));
-        let is_late =
-            |id: &MirrorId| spaces.binary_search_by_key(id, |(heard, _)| *heard).is_err() && is_within_reach(&config, *id);
-        let late = self.mirrors_in(&config).into_iter().map(|(id, _)| id).find(is_late);
+        let is_late = |id: &MirrorId| {
+            spaces
+                .binary_search_by_key(id, |(heard, _)| *heard)
+                .is_err()
+                && is_within_reach(&config, *id)
+        };
+        let late = self
+            .mirrors_in(&config)
+            .into_iter()
+            .map(|(id, _)| id)
+            .find(is_late);
         spaces.retain(|(mirror, _)| search.is_in_suspects() || !suspects.contains(mirror));
-        let spaces =
-            self.seen_by(search, |own| spaces.into_iter().map(|(mirror, space)| (mirror, own.above_floor(space))).collect());
-        Ok((spaces, late.map(|mirror| Found::Late(Cause::Mirror(mirror)))))
+        let spaces = self.seen_by(search, |own| {
+            spaces
+                .into_iter()
+                .map(|(mirror, space)| (mirror, own.above_floor(space)))
+                .collect()
+        });
+        Ok((
+            spaces,
+            late.map(|mirror| Found::Late(Cause::Mirror(mirror))),
+        ))
     }
 
-    /// The free blocks of the mirrors that reply, and whether all do. While all is well, that costs one request to each node.
-    async fn free_counts(&self, config: &Config) -> Result<(Vec<(MirrorId, u64)>, bool), DiskError> {
-        let all = self.mirrors_in(config).into_iter().map(|(mirror, _)| mirror).collect();
+    /// The free blocks of the mirrors that reply, and whether all do. While all is well, that costs
+    /// one request to each node.
+    async fn free_counts(
+        &self,
+        config: &Config,
+    ) -> Result<(Vec<(MirrorId, u64)>, bool), DiskError> {
+        let all = self
+            .mirrors_in(config)
+            .into_iter()
+            .map(|(mirror, _)| mirror)
+            .collect();
         if let Ok(Some(counts)) = timeout(PATIENCE / 4, self.node.mirrors.free_counts(all)).await {
             return Ok((counts, true));
         }
-        let spaces = timeout(2 * PATIENCE, self.spaces(config)).await.unwrap_or_else(|_| Ok(Vec::new()))?;
+        let spaces = timeout(2 * PATIENCE, self.spaces(config))
+            .await
+            .unwrap_or_else(|_| Ok(Vec::new()))?;
         let is_all = spaces.len() == self.mirrors_in(config).len();
-        Ok((spaces.into_iter().map(|(mirror, space)| (mirror, space.free)).collect(), is_all))
+        Ok((
+            spaces
+                .into_iter()
+                .map(|(mirror, space)| (mirror, space.free))
+                .collect(),
+            is_all,
+        ))
     }
 
     pub(super) async fn usage(self: &Arc<Self>) -> Result<Usage, DiskError> {
@@ -88,16 +138,32 @@ impl DiskShared {
         let mut state = self.state.lock();
         let state = &mut *state;
         state.last_free.extend(spaces.iter().copied());
-        let mut usage = Usage { blocks: pooled, free: pooled, is_partial: !is_all, ..Usage::default() };
+        let mut usage = Usage {
+            blocks: pooled,
+            free: pooled,
+            is_partial: !is_all,
+            ..Usage::default()
+        };
         for (mirror, blocks) in mirrors {
             usage.blocks += u64::from(blocks);
             let is_heard = spaces.is_empty() || spaces.iter().any(|(heard, _)| *heard == mirror);
-            let sum = if is_heard { &mut usage.free } else { &mut usage.free_away };
+            let sum = if is_heard {
+                &mut usage.free
+            } else {
+                &mut usage.free_away
+            };
             *sum += state.last_free.get(&mirror).copied().unwrap_or_default();
         }
-        usage.free = usage.free.saturating_sub(state.allocator.pending_count() as u64) + state.wb.frees() as u64;
+        usage.free = usage
+            .free
+            .saturating_sub(state.allocator.pending_count() as u64)
+            + state.wb.frees() as u64;
         usage.free = usage.free.min(usage.blocks - usage.free_away);
-        usage.for_removals = if has_floor(config.snapshots_of(self.fs)) { floor_of(usage.blocks) } else { 0 };
+        usage.for_removals = if has_floor(config.snapshots_of(self.fs)) {
+            floor_of(usage.blocks)
+        } else {
+            0
+        };
         (state.usage, state.usage_until) = (usage, now + USAGE_AGE);
         Ok(usage)
     }

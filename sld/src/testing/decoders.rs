@@ -16,19 +16,39 @@ const PEER: NodeId = NodeId(1);
 pub fn all() -> Vec<Decoder> {
     let reassert = variants().find(|message| matches!(message, Msg::Reassert { .. }));
     // A master serves nobody until its peer has re-asserted.
-    let envelopes =
-        variants().map(|message| Envelope { messages: reassert.iter().cloned().chain([message]).collect(), ..ones() });
+    let envelopes = variants().map(|message| Envelope {
+        messages: reassert.iter().cloned().chain([message]).collect(),
+        ..ones()
+    });
     vec![
-        Decoder::new("tokens", tokens, envelopes.map(|envelope| encode(&envelope))),
-        Decoder::new("locks", locks, [encode(&variants().chain(variants()).collect::<Vec<LockMessage>>())]),
-        Decoder::new("notice", notice, variants().map(|notice: NoticeMessage| encode(&notice))),
+        Decoder::new(
+            "tokens",
+            tokens,
+            envelopes.map(|envelope| encode(&envelope)),
+        ),
+        Decoder::new(
+            "locks",
+            locks,
+            [encode(
+                &variants().chain(variants()).collect::<Vec<LockMessage>>(),
+            )],
+        ),
+        Decoder::new(
+            "notice",
+            notice,
+            variants().map(|notice: NoticeMessage| encode(&notice)),
+        ),
     ]
 }
 
 fn tokens(bytes: &[u8]) -> Option<()> {
     let envelope: Envelope = decode(bytes)?;
-    let view =
-        View { me: NodeId(2), config: test_config(2, 2, mirror::REGION_BLOCKS).into(), recovered: Layer::Mirror, member: true };
+    let view = View {
+        me: NodeId(2),
+        config: test_config(2, 2, mirror::REGION_BLOCKS).into(),
+        recovered: Layer::Mirror,
+        member: true,
+    };
     let (mut tokens, mut step) = (Tokens::new(view.me, 16), Step::default());
     tokens.view(Instant(0), &view, &mut step);
     tokens.receive(Instant(0), PEER, envelope, &mut step);
@@ -40,7 +60,8 @@ fn locks(bytes: &[u8]) -> Option<()> {
     let mut master = LockMaster::default();
     master.begin_epoch(Epoch(1), [(PEER, Incarnation(1))].into());
     for mut message in decode::<Vec<LockMessage>>(bytes)? {
-        // Debug builds stop on purpose if re-asserted locks conflict. The locks of one owner never do.
+        // Debug builds stop on purpose if re-asserted locks conflict. The locks of one owner never
+        // do.
         if let LockMessage::Reassert { locks, .. } = &mut message {
             locks.iter_mut().for_each(|(_, lock)| lock.owner.id = 1);
         }

@@ -2,7 +2,8 @@
 
 use super::MemoryDisk;
 use crate::api::{
-    Content, Disk, DiskError, EarlyData, EarlyLockout, Extent, Mode, ObjectId, Operation, TokenSet, Use, Write, WriteClass,
+    Content, Disk, DiskError, EarlyData, EarlyLockout, Extent, Mode, ObjectId, Operation, TokenSet,
+    Use, Write, WriteClass,
 };
 use bytes::Bytes;
 use cluster::config::SnapshotPoint;
@@ -24,10 +25,26 @@ struct Sent {
 
 impl Sent {
     fn write(&self, blocks: Extent, tag: Tag, content: Content) {
-        let class = if content == Content::Free { WriteClass::Metadata } else { WriteClass::FreshData };
+        let class = if content == Content::Free {
+            WriteClass::Metadata
+        } else {
+            WriteClass::FreshData
+        };
         let object = ObjectId::Inode(self.tag.owner);
-        let writes = vec![Write { block: blocks.start, len: blocks.len, object, content, tag, class, after: Vec::new() }];
-        let _ = self.disk.commit(Operation { writes, revision: self.disk.snapshots().revision, ..Operation::new() });
+        let writes = vec![Write {
+            block: blocks.start,
+            len: blocks.len,
+            object,
+            content,
+            tag,
+            class,
+            after: Vec::new(),
+        }];
+        let _ = self.disk.commit(Operation {
+            writes,
+            revision: self.disk.snapshots().revision,
+            ..Operation::new()
+        });
     }
 }
 
@@ -48,7 +65,9 @@ impl EarlyData for Sent {
 impl Drop for Sent {
     fn drop(&mut self) {
         if !*self.is_linked.get_mut() {
-            self.extents.iter().for_each(|blocks| self.write(*blocks, Tag::default(), Content::Free));
+            self.extents
+                .iter()
+                .for_each(|blocks| self.write(*blocks, Tag::default(), Content::Free));
         }
     }
 }
@@ -75,13 +94,32 @@ impl MemoryDisk {
         Ok(Box::new(self.acquire(&[(TOKEN, Mode::Exclusive)]).await?))
     }
 
-    pub(super) async fn send(&self, near: BlockNo, tag: Tag, mut data: Bytes) -> Option<Box<dyn EarlyData>> {
-        let (token, snapshot_point, mut done) = (self.try_acquire(&[(TOKEN, Mode::Shared)])?, self.snapshots().made, 0);
-        let mut sent =
-            Sent { disk: self.clone(), extents: Vec::new(), tag, snapshot_point, is_linked: false.into(), _token: token };
+    pub(super) async fn send(
+        &self,
+        near: BlockNo,
+        tag: Tag,
+        mut data: Bytes,
+    ) -> Option<Box<dyn EarlyData>> {
+        let (token, snapshot_point, mut done) = (
+            self.try_acquire(&[(TOKEN, Mode::Shared)])?,
+            self.snapshots().made,
+            0,
+        );
+        let mut sent = Sent {
+            disk: self.clone(),
+            extents: Vec::new(),
+            tag,
+            snapshot_point,
+            is_linked: false.into(),
+            _token: token,
+        };
         while !data.is_empty() {
             let blocks = self.try_alloc(Use::Data, Some(near), (data.len() / BLOCK_SIZE) as u32)?;
-            sent.write(blocks, tag.nth(done), Content::Data(data.split_to(blocks.len as usize * BLOCK_SIZE)));
+            sent.write(
+                blocks,
+                tag.nth(done),
+                Content::Data(data.split_to(blocks.len as usize * BLOCK_SIZE)),
+            );
             sent.extents.push(blocks);
             done += blocks.len;
         }

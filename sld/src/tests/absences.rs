@@ -1,12 +1,13 @@
-//! A node is declared dead while it lives, and returns. It must keep exactly what no other node has used.
+//! A node is declared dead while it lives, and returns. It must keep exactly what no other node has
+//! used.
 
 use crate::absence::{Used, UsedAfter};
 use crate::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use crate::tests::sleep::File;
 use crate::tests::world::{REGION, World, change, create, inode, one, read, write};
 use crate::{
-    After, Content, Disk, DiskError, FlushTarget, Forfeit, Grant, Locks, Mode, ObjectId, Operation, Purpose, Return, Sld, Use,
-    Witnesses, Write,
+    After, Content, Disk, DiskError, FlushTarget, Forfeit, Grant, Locks, Mode, ObjectId, Operation,
+    Purpose, Return, Sld, Use, Witnesses, Write,
 };
 use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId};
 use parking_lot::Mutex;
@@ -30,7 +31,11 @@ struct Others {
 
 impl Witnesses for Others {
     fn grants_after(&self, epoch: Epoch) -> BoxFuture<'_, Option<Vec<Grant>>> {
-        let all: Option<Vec<_>> = self.nodes.iter().map(|(_, locks)| locks.upgrade()?.grants_after(epoch)).collect();
+        let all: Option<Vec<_>> = self
+            .nodes
+            .iter()
+            .map(|(_, locks)| locks.upgrade()?.grants_after(epoch))
+            .collect();
         Box::pin(async move { all.map(|all| all.concat()) })
     }
 
@@ -40,7 +45,10 @@ impl Witnesses for Others {
             while has_tokens && *self.is_silent.lock() {
                 sleep(Duration::from_millis(10)).await;
             }
-            self.nodes.iter().map(|(sld, _)| sld.upgrade()?.used_after(&question)).collect()
+            self.nodes
+                .iter()
+                .map(|(sld, _)| sld.upgrade()?.used_after(&question))
+                .collect()
         })
     }
 
@@ -60,15 +68,36 @@ impl Scene {
     async fn new(seed: u64) -> Scene {
         let world = World::new(3, 8 * REGION, seed).await;
         let locks = Vec::from_iter((1..=3).map(|n| Locks::start(world.n(n).cluster.clone())));
-        let nodes = (2..=3).map(|n| (Arc::downgrade(&world.n(n).sld), Arc::downgrade(&locks[n - 1]))).collect();
-        let (others, lost_locks) = (Others { nodes, ..Others::default() }, Arc::<Mutex<Vec<ObjectId>>>::default());
-        world.n(1).sld.keep_across_absences(locks[0].clone(), Box::new(others.clone()));
+        let nodes = (2..=3)
+            .map(|n| {
+                (
+                    Arc::downgrade(&world.n(n).sld),
+                    Arc::downgrade(&locks[n - 1]),
+                )
+            })
+            .collect();
+        let (others, lost_locks) = (
+            Others {
+                nodes,
+                ..Others::default()
+            },
+            Arc::<Mutex<Vec<ObjectId>>>::default(),
+        );
+        world
+            .n(1)
+            .sld
+            .keep_across_absences(locks[0].clone(), Box::new(others.clone()));
         let lost = lost_locks.clone();
         locks[0].on_lost(Box::new(move |objects| {
             lost.lock().extend(objects);
             true
         }));
-        Scene { world, locks, others, lost_locks }
+        Scene {
+            world,
+            locks,
+            others,
+            lost_locks,
+        }
     }
 
     /// Durable objects of the node that will be absent.
@@ -119,25 +148,46 @@ impl Scene {
     }
 
     async fn commit(&self, operation: Operation) {
-        let wants = Vec::from_iter(operation.writes.iter().map(|write| (write.object, Mode::Exclusive)));
+        let wants = Vec::from_iter(
+            operation
+                .writes
+                .iter()
+                .map(|write| (write.object, Mode::Exclusive)),
+        );
         let _tokens = self.world.disk(1).acquire(&wants).await.unwrap();
         self.world.disk(1).commit(operation).unwrap();
     }
 
     async fn lock(&self, node: usize, file: BlockNo, owner: u64, wait: Wait) -> LockAnswer {
         self.locks[node - 1]
-            .lock(flock(file), owner, LockRange::ALL, LockKind::Write, 1, wait, Box::pin(pending()))
+            .lock(
+                flock(file),
+                owner,
+                LockRange::ALL,
+                LockKind::Write,
+                1,
+                wait,
+                Box::pin(pending()),
+            )
             .await
             .unwrap()
     }
 }
 
 fn flock(file: BlockNo) -> LockTarget {
-    LockTarget { object: inode(file), space: LockSpace::Flock }
+    LockTarget {
+        object: inode(file),
+        space: LockSpace::Flock,
+    }
 }
 
 fn report(kept: usize, dropped: usize, why: &[Forfeit]) -> Return {
-    Return { kept, dropped, why: why.iter().copied().collect(), ..Return::default() }
+    Return {
+        kept,
+        dropped,
+        why: why.iter().copied().collect(),
+        ..Return::default()
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,15 +205,33 @@ async fn only_the_used_file_loses_its_changes() {
     };
     let flushes = [alone, was_read, was_read].map(flush);
     let look_up = scene.world.disk(2).for_purpose(Purpose::LookUp).unwrap();
-    drop(look_up.acquire(&[looked_up, watched].map(|file| (inode(file), Mode::Shared))).await.unwrap());
+    drop(
+        look_up
+            .acquire(&[looked_up, watched].map(|file| (inode(file), Mode::Shared)))
+            .await
+            .unwrap(),
+    );
     assert_eq!(read(&scene.world.disk(2), was_read).await, 0);
-    assert!(scene.world.n(1).told.lost.lock().is_empty() && flushes.iter().all(|flush| !flush.is_finished()));
+    assert!(
+        scene.world.n(1).told.lost.lock().is_empty()
+            && flushes.iter().all(|flush| !flush.is_finished())
+    );
     assert_eq!(scene.come_back().await, report(2, 2, &[Forfeit::Used]));
-    for (flush, result) in flushes.into_iter().zip([Ok(()), Err(DiskError::Lost), Err(DiskError::Lost)]) {
+    for (flush, result) in
+        flushes
+            .into_iter()
+            .zip([Ok(()), Err(DiskError::Lost), Err(DiskError::Lost)])
+    {
         assert_eq!(flush.await.unwrap(), result);
     }
-    assert_eq!(*scene.world.n(1).told.lost.lock(), [was_read, watched].map(inode));
-    assert_eq!(scene.numbers([alone, looked_up, was_read, watched]).await, [7, 7, 0, 0]);
+    assert_eq!(
+        *scene.world.n(1).told.lost.lock(),
+        [was_read, watched].map(inode)
+    );
+    assert_eq!(
+        scene.numbers([alone, looked_up, was_read, watched]).await,
+        [7, 7, 0, 0]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -176,8 +244,20 @@ async fn dropped_clean_up_is_no_loss() {
     scene.depart().await;
     let flush = tokio::spawn(async move { disk.flush(&[FlushTarget::Object(inode(file))]).await });
     read(&scene.world.disk(2), file).await;
-    assert_eq!(scene.come_back().await, Return { kept_locks: 1, ..Return::default() });
-    assert_eq!([flush.await.unwrap(), scene.world.disk(1).flush(&[FlushTarget::All]).await], [Ok(()), Ok(())]);
+    assert_eq!(
+        scene.come_back().await,
+        Return {
+            kept_locks: 1,
+            ..Return::default()
+        }
+    );
+    assert_eq!(
+        [
+            flush.await.unwrap(),
+            scene.world.disk(1).flush(&[FlushTarget::All]).await
+        ],
+        [Ok(()), Ok(())]
+    );
     assert!(scene.world.n(1).told.lost.lock().is_empty() && scene.lost_locks.lock().is_empty());
     assert_eq!(scene.numbers([file]).await, [0]);
 }
@@ -187,9 +267,19 @@ async fn tied_files_go_together_in_both_directions() {
     for used in 0..3 {
         let scene = Scene::new(2).await;
         let files @ [first, second, third, apart] = scene.files().await;
-        scene.commit(one(write(inode(first), first, 7, vec![]))).await;
-        let writes = vec![write(inode(second), second, 7, vec![After::Block(first)]), write(inode(third), third, 7, vec![])];
-        scene.commit(Operation { writes, ..Operation::new() }).await;
+        scene
+            .commit(one(write(inode(first), first, 7, vec![])))
+            .await;
+        let writes = vec![
+            write(inode(second), second, 7, vec![After::Block(first)]),
+            write(inode(third), third, 7, vec![]),
+        ];
+        scene
+            .commit(Operation {
+                writes,
+                ..Operation::new()
+            })
+            .await;
         change(&scene.world.disk(1), apart, 7).await;
         scene.depart().await;
         read(&scene.world.disk(2), files[used]).await;
@@ -208,11 +298,26 @@ async fn survivors_avoid_absent_regions_for_a_minute() {
         let mut theirs = Vec::new();
         // Without the courtesy, these reach each region of the mirror.
         for _ in 0..8 {
-            theirs.push(scene.world.disk(2).alloc(Use::Data, Some(BlockNo::new(new.mirror, u32::MAX)), REGION).await.unwrap());
+            theirs.push(
+                scene
+                    .world
+                    .disk(2)
+                    .alloc(Use::Data, Some(BlockNo::new(new.mirror, u32::MAX)), REGION)
+                    .await
+                    .unwrap(),
+            );
         }
-        assert_eq!(theirs.iter().all(|extent| extent.blocks().all(|block| block != new)), is_kept);
+        assert_eq!(
+            theirs
+                .iter()
+                .all(|extent| extent.blocks().all(|block| block != new)),
+            is_kept
+        );
         assert_eq!(scene.come_back().await.kept, usize::from(is_kept));
-        assert_eq!(scene.world.disk(1).flush(&[FlushTarget::All]).await.is_ok(), is_kept);
+        assert_eq!(
+            scene.world.disk(1).flush(&[FlushTarget::All]).await.is_ok(),
+            is_kept
+        );
         assert_eq!(scene.world.store.peek(new).is_some(), is_kept);
         assert_eq!(scene.world.disk(1).status().allocated, 0);
     }
@@ -226,15 +331,29 @@ async fn groups_in_flight_are_written_once() {
         scene.world.store.silence(Some(file.mirror));
         for number in 1..=3 {
             change(&disk, file, number).await;
-            let _ = timeout(Duration::from_millis(5), disk.flush_quietly(&[FlushTarget::All])).await;
+            let _ = timeout(
+                Duration::from_millis(5),
+                disk.flush_quietly(&[FlushTarget::All]),
+            )
+            .await;
         }
         scene.depart().await;
         scene.world.store.silence(None);
-        let survived = scene.world.store.peek(file).map_or(0, |(data, _)| crate::tests::world::number(&data));
+        let survived = scene
+            .world
+            .store
+            .peek(file)
+            .map_or(0, |(data, _)| crate::tests::world::number(&data));
         let groups = scene.world.store.groups();
         assert_eq!(scene.come_back().await, report(1, 0, &[]));
         disk.flush(&[FlushTarget::All]).await.unwrap();
-        assert_eq!((scene.numbers([file]).await, scene.world.store.groups() - groups), ([3], 3 - survived));
+        assert_eq!(
+            (
+                scene.numbers([file]).await,
+                scene.world.store.groups() - groups
+            ),
+            ([3], 3 - survived)
+        );
     }
 }
 
@@ -242,9 +361,16 @@ async fn groups_in_flight_are_written_once() {
 async fn a_surviving_free_spares_the_next_owner() {
     let scene = Scene::new(4).await;
     let (disk, [file, block]) = (scene.world.disk(1), scene.files().await);
-    scene.commit(one(write(inode(file), block, 1, vec![]))).await;
+    scene
+        .commit(one(write(inode(file), block, 1, vec![])))
+        .await;
     disk.flush(&[FlushTarget::All]).await.unwrap();
-    scene.commit(one(Write { content: Content::Free, ..write(inode(file), block, 0, vec![]) })).await;
+    scene
+        .commit(one(Write {
+            content: Content::Free,
+            ..write(inode(file), block, 0, vec![])
+        }))
+        .await;
     let free = tokio::spawn(async move { disk.flush(&[FlushTarget::All]).await });
     let groups = scene.world.store.groups();
     while scene.world.store.groups() == groups {
@@ -255,13 +381,30 @@ async fn a_surviving_free_spares_the_next_owner() {
     scene.depart().await;
     read(&scene.world.disk(2), block).await;
     {
-        let _tokens = scene.world.disk(2).acquire(&[(inode(block), Mode::Exclusive)]).await.unwrap();
-        scene.world.disk(2).commit(one(write(inode(block), block, 9, vec![]))).unwrap();
+        let _tokens = scene
+            .world
+            .disk(2)
+            .acquire(&[(inode(block), Mode::Exclusive)])
+            .await
+            .unwrap();
+        scene
+            .world
+            .disk(2)
+            .commit(one(write(inode(block), block, 9, vec![])))
+            .unwrap();
     }
-    scene.world.disk(2).flush(&[FlushTarget::All]).await.unwrap();
+    scene
+        .world
+        .disk(2)
+        .flush(&[FlushTarget::All])
+        .await
+        .unwrap();
     let groups = scene.world.store.groups();
     assert_eq!(scene.come_back().await, report(1, 0, &[]));
-    assert_eq!((free.await.unwrap(), scene.world.store.groups()), (Ok(()), groups));
+    assert_eq!(
+        (free.await.unwrap(), scene.world.store.groups()),
+        (Ok(()), groups)
+    );
     assert_eq!(scene.numbers([block]).await, [9]);
 }
 
@@ -270,7 +413,12 @@ async fn a_surviving_free_spares_the_next_owner() {
 async fn a_surviving_removal_is_no_loss() {
     let scene = Scene::new(4).await;
     let (disk, [file]) = (scene.world.disk(1), scene.files().await);
-    scene.commit(one(Write { content: Content::Free, ..write(inode(file), file, 0, vec![]) })).await;
+    scene
+        .commit(one(Write {
+            content: Content::Free,
+            ..write(inode(file), file, 0, vec![])
+        }))
+        .await;
     let free = tokio::spawn(async move { disk.flush(&[FlushTarget::All]).await });
     let groups = scene.world.store.groups();
     while scene.world.store.groups() == groups {
@@ -280,26 +428,45 @@ async fn a_surviving_removal_is_no_loss() {
     scene.world.store.kill_after_writes(ABSENT);
     scene.depart().await;
     read(&scene.world.disk(2), file).await;
-    assert_eq!((scene.come_back().await, free.await.unwrap()), (report(0, 0, &[]), Ok(())));
+    assert_eq!(
+        (scene.come_back().await, free.await.unwrap()),
+        (report(0, 0, &[]), Ok(()))
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_proof_the_node_keeps_nothing() {
-    for why in [Forfeit::NoProof, Forfeit::Snapshot, Forfeit::OldMemory, Forfeit::Service, Forfeit::Stalled] {
+    for why in [
+        Forfeit::NoProof,
+        Forfeit::Snapshot,
+        Forfeit::OldMemory,
+        Forfeit::Service,
+        Forfeit::Stalled,
+    ] {
         let mut scene = Scene::new(5).await;
         let [file] = scene.files().await;
-        scene.commit(Operation { is_of_service: why == Forfeit::Service, ..one(write(inode(file), file, 7, vec![])) }).await;
+        scene
+            .commit(Operation {
+                is_of_service: why == Forfeit::Service,
+                ..one(write(inode(file), file, 7, vec![]))
+            })
+            .await;
         scene.depart().await;
         match why {
             Forfeit::NoProof => {
                 scene.world.down(2);
                 scene.world.up(2);
             }
-            Forfeit::Snapshot => {
-                scene.world.group.change(|config| config.snapshots.entry(cluster::FsId(1)).or_default().made.0 += 1)
-            }
+            Forfeit::Snapshot => scene
+                .world
+                .group
+                .change(|config| config.snapshots.entry(cluster::FsId(1)).or_default().made.0 += 1),
             Forfeit::OldMemory => {
-                let completion = mirror::Completion { writer: Incarnation(1), mirror: MirrorId(1), groups: 99 };
+                let completion = mirror::Completion {
+                    writer: Incarnation(1),
+                    mirror: MirrorId(1),
+                    groups: 99,
+                };
                 scene.world.store.show_completion(NodeId(2), completion);
             }
             _ => *scene.others.is_silent.lock() = why == Forfeit::Stalled,
@@ -323,13 +490,25 @@ async fn a_second_departure_costs_nothing() {
     *scene.others.is_silent.lock() = true;
     scene.readmit();
     sleep(Duration::from_secs(5)).await;
-    assert!(disk.try_acquire(&[]).is_none() && !disk.is_stuck_for().is_zero(), "operations wait for the return");
+    assert!(
+        disk.try_acquire(&[]).is_none() && !disk.is_stuck_for().is_zero(),
+        "operations wait for the return"
+    );
     scene.depart().await;
     sleep(Duration::from_secs(20)).await;
     *scene.others.is_silent.lock() = false;
-    assert_eq!(scene.come_back().await, Return { kept_locks: 1, ..report(2, 1, &[Forfeit::Used]) });
+    assert_eq!(
+        scene.come_back().await,
+        Return {
+            kept_locks: 1,
+            ..report(2, 1, &[Forfeit::Used])
+        }
+    );
     assert_eq!(scene.numbers([file, used, new]).await, [7, 0, 7]);
-    assert!(matches!(scene.lock(2, file, 1, Wait::No).await, LockAnswer::Conflict(_)));
+    assert!(matches!(
+        scene.lock(2, file, 1, Wait::No).await,
+        LockAnswer::Conflict(_)
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -340,7 +519,12 @@ async fn a_busy_conflict_spares_the_rest() {
         change(&scene.world.disk(1), file, 7).await;
     }
     scene.depart().await;
-    let tokens = scene.world.disk(2).acquire(&[(inode(busy), Mode::Exclusive)]).await.unwrap();
+    let tokens = scene
+        .world
+        .disk(2)
+        .acquire(&[(inode(busy), Mode::Exclusive)])
+        .await
+        .unwrap();
     assert_eq!(scene.come_back().await, report(1, 1, &[Forfeit::Used]));
     drop(tokens);
     assert_eq!(scene.numbers(files).await, [0, 7]);
@@ -370,13 +554,27 @@ async fn upkeep_waits_for_an_absent_node() {
     scene.world.store.kill(ABSENT);
     let upkeep = scene.world.disk(2).for_purpose(Purpose::Upkeep).unwrap();
     // This request waits for the silent node, and its death ends that wait.
-    let visit = tokio::spawn(async move { upkeep.acquire(&[(inode(file), Mode::Exclusive)]).await.map(drop) });
+    let visit = tokio::spawn(async move {
+        upkeep
+            .acquire(&[(inode(file), Mode::Exclusive)])
+            .await
+            .map(drop)
+    });
     sleep(Duration::from_millis(100)).await;
     scene.depart().await;
     sleep(Duration::from_secs(30)).await;
-    assert_eq!(scene.world.n(2).sld.awaited().map(|(node, _)| node), Some(ABSENT));
+    assert_eq!(
+        scene.world.n(2).sld.awaited().map(|(node, _)| node),
+        Some(ABSENT)
+    );
     assert_eq!(scene.come_back().await, report(1, 0, &[]));
-    assert_eq!(timeout(Duration::from_secs(5), visit).await.unwrap().unwrap(), Ok(()));
+    assert_eq!(
+        timeout(Duration::from_secs(5), visit)
+            .await
+            .unwrap()
+            .unwrap(),
+        Ok(())
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -386,8 +584,22 @@ async fn parked_locks_come_before_waiting_requests() {
     for file in [kept, released] {
         assert_eq!(scene.lock(1, file, 1, Wait::No).await, LockAnswer::Done);
     }
-    let position = LockTarget { object: ObjectId::Task(9, 9), space: LockSpace::Flock };
-    scene.locks[0].lock(position, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, Box::pin(pending())).await.unwrap();
+    let position = LockTarget {
+        object: ObjectId::Task(9, 9),
+        space: LockSpace::Flock,
+    };
+    scene.locks[0]
+        .lock(
+            position,
+            1,
+            LockRange::ALL,
+            LockKind::Write,
+            1,
+            Wait::No,
+            Box::pin(pending()),
+        )
+        .await
+        .unwrap();
     let wait = |file| {
         let scene = scene.clone();
         tokio::spawn(async move { scene.lock(1, file, 2, Wait::Forever).await })
@@ -396,14 +608,43 @@ async fn parked_locks_come_before_waiting_requests() {
     sleep(Duration::from_millis(100)).await;
     let epoch = scene.locks[0].epoch();
     scene.depart().await;
-    assert_eq!(*scene.lost_locks.lock(), [position.object], "only files keep their locks");
-    scene.locks[0].unlock(flock(released), 1, LockRange::ALL).await.unwrap();
-    assert_eq!([kept, released].map(|file| scene.locks[0].holds(flock(file), 1)), [Some(LockKind::Write), None]);
-    assert_eq!(scene.locks[0].epoch(), epoch, "the next daemon must prove the locks from there");
-    assert_eq!(scene.come_back().await, Return { kept_locks: 1, ..Return::default() });
+    assert_eq!(
+        *scene.lost_locks.lock(),
+        [position.object],
+        "only files keep their locks"
+    );
+    scene.locks[0]
+        .unlock(flock(released), 1, LockRange::ALL)
+        .await
+        .unwrap();
+    assert_eq!(
+        [kept, released].map(|file| scene.locks[0].holds(flock(file), 1)),
+        [Some(LockKind::Write), None]
+    );
+    assert_eq!(
+        scene.locks[0].epoch(),
+        epoch,
+        "the next daemon must prove the locks from there"
+    );
+    assert_eq!(
+        scene.come_back().await,
+        Return {
+            kept_locks: 1,
+            ..Return::default()
+        }
+    );
     assert_eq!(successor.await.unwrap(), LockAnswer::Done);
-    assert!(!second.is_finished() && matches!(scene.lock(2, kept, 1, Wait::No).await, LockAnswer::Conflict(_)));
-    scene.locks[0].unlock(flock(kept), 1, LockRange::ALL).await.unwrap();
+    assert!(
+        !second.is_finished()
+            && matches!(
+                scene.lock(2, kept, 1, Wait::No).await,
+                LockAnswer::Conflict(_)
+            )
+    );
+    scene.locks[0]
+        .unlock(flock(kept), 1, LockRange::ALL)
+        .await
+        .unwrap();
     assert_eq!(second.await.unwrap(), LockAnswer::Done);
     assert_eq!(scene.world.group.recovered(), Layer::Fs);
 }
@@ -419,25 +660,45 @@ async fn a_broken_lock_costs_all_changes() {
         change(&scene.world.disk(1), data, 7).await;
         scene.depart().await;
         if has_ended {
-            scene.locks[0].unlock(flock(guard), 1, LockRange::ALL).await.unwrap();
+            scene.locks[0]
+                .unlock(flock(guard), 1, LockRange::ALL)
+                .await
+                .unwrap();
         }
         assert_eq!(scene.lock(2, guard, 1, Wait::No).await, LockAnswer::Done);
-        scene.locks[1].unlock(flock(guard), 1, LockRange::ALL).await.unwrap();
+        scene.locks[1]
+            .unlock(flock(guard), 1, LockRange::ALL)
+            .await
+            .unwrap();
         let lost = &[guard, data].map(inode)[usize::from(has_ended)..];
-        assert_eq!(scene.come_back().await, Return { kept_locks: 1, lost_locks: lost.len(), ..report(0, 1, &[Forfeit::Lock]) });
+        assert_eq!(
+            scene.come_back().await,
+            Return {
+                kept_locks: 1,
+                lost_locks: lost.len(),
+                ..report(0, 1, &[Forfeit::Lock])
+            }
+        );
         assert_eq!(*scene.lost_locks.lock(), lost);
         sleep(Duration::from_millis(100)).await;
         for (file, is_free) in [(guard, true), (data, true), (idle, false)] {
-            assert_eq!(scene.lock(3, file, 1, Wait::No).await == LockAnswer::Done, is_free);
+            assert_eq!(
+                scene.lock(3, file, 1, Wait::No).await == LockAnswer::Done,
+                is_free
+            );
         }
     }
 }
 
-/// A look-up during the absence is no use, but it caches blocks. The kept change later reaches the disks without a commit.
+/// A look-up during the absence is no use, but it caches blocks. The kept change later reaches the
+/// disks without a commit.
 #[tokio::test(start_paused = true)]
 async fn kept_changes_outdate_sleeping_blocks() {
     let scene = Scene::new(1).await;
-    let (absent, looker) = (scene.world.disk(1), scene.world.disk(2).for_purpose(Purpose::LookUp).unwrap());
+    let (absent, looker) = (
+        scene.world.disk(1),
+        scene.world.disk(2).for_purpose(Purpose::LookUp).unwrap(),
+    );
     let file = File::new(&absent).await;
     file.change(&absent, 1, 5).await;
     scene.depart().await;

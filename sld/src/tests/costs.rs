@@ -27,13 +27,28 @@ async fn offers(nodes: u32, regions: u32) -> usize {
 #[tokio::test(start_paused = true)]
 async fn leases_cost_the_same_in_large_clusters() {
     let (small, large) = (offers(3, 1024).await, offers(100, 16_384).await);
-    assert!(small > 0 && large <= 2 * small, "{small} offers, and {large} in the large cluster");
+    assert!(
+        small > 0 && large <= 2 * small,
+        "{small} offers, and {large} in the large cluster"
+    );
 }
 
 /// Three nodes whose time slices outlast a pause of 1 ms, which is the shortest in virtual time.
 async fn slow_world() -> World {
-    let time_slices = SliceTimes { pause: Duration::from_millis(2), ..SliceTimes::default() };
-    World::with(3, REGION, 2, Options { time_slices, ..Options::default() }).await
+    let time_slices = SliceTimes {
+        pause: Duration::from_millis(2),
+        ..SliceTimes::default()
+    };
+    World::with(
+        3,
+        REGION,
+        2,
+        Options {
+            time_slices,
+            ..Options::default()
+        },
+    )
+    .await
 }
 
 #[tokio::test(start_paused = true)]
@@ -48,7 +63,11 @@ async fn busy_writers_share_hand_overs() {
     };
     tokio::join!(writer(1), writer(2), writer(3));
     assert_eq!(read(&world.disk(1), block).await, 100);
-    assert!(world.store.groups() < 180, "{} flushes for 300 changes", world.store.groups());
+    assert!(
+        world.store.groups() < 180,
+        "{} flushes for 300 changes",
+        world.store.groups()
+    );
     world.check();
 }
 
@@ -78,7 +97,11 @@ async fn readers_wait_only_for_short_slices() {
         () = keep_changing(&world, 1, block, &changes) => {}
         () = read_fifty_times(&world, 2, block) => {}
     }
-    assert!(changes.get() < 400, "50 reads wait for {} changes", changes.get());
+    assert!(
+        changes.get() < 400,
+        "50 reads wait for {} changes",
+        changes.get()
+    );
     world.check();
 }
 
@@ -96,7 +119,10 @@ async fn keep_creating(world: &World, node: usize, block: BlockNo, changes: &Cel
 
 async fn assert_equal_shares(writer: impl AsyncFn(&World, usize, BlockNo, &Cell<u32>)) {
     let world = slow_world().await;
-    let (block, changes) = (create(&world.disk(1), 0).await, [Cell::new(0), Cell::new(0)]);
+    let (block, changes) = (
+        create(&world.disk(1), 0).await,
+        [Cell::new(0), Cell::new(0)],
+    );
     tokio::select! {
         biased;
         () = writer(&world, 1, block, &changes[0]) => {}
@@ -104,7 +130,10 @@ async fn assert_equal_shares(writer: impl AsyncFn(&World, usize, BlockNo, &Cell<
         () = read_fifty_times(&world, 3, block) => {}
     }
     let [one, other] = changes.map(Cell::into_inner);
-    assert!(one.max(other) < 2 * one.min(other), "the writers make {one} and {other} changes");
+    assert!(
+        one.max(other) < 2 * one.min(other),
+        "the writers make {one} and {other} changes"
+    );
     world.check();
 }
 

@@ -1,7 +1,10 @@
-//! Tests of the shared disk on several nodes: reads of what other nodes wrote, tokens and blocks, death and recovery.
+//! Tests of the shared disk on several nodes: reads of what other nodes wrote, tokens and blocks,
+//! death and recovery.
 
 use crate::tests::world::{REGION, World, change, create, inode, number, read, write};
-use crate::{After, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Use, Write, WriteClass};
+use crate::{
+    After, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Use, Write, WriteClass,
+};
 use cluster::{BlockNo, MirrorId};
 use std::time::Duration;
 
@@ -18,7 +21,11 @@ async fn other_nodes_read_each_write() {
     assert_eq!(read(&w.disk(1), b).await, 9);
     let told = [1, 3].map(|node| w.n(node).told.revoked.lock().clone());
     assert_eq!(told[0][0], (inode(b), None), "a changed token moves whole");
-    assert_eq!(told[1].last(), Some(&(inode(b), Some(Mode::Shared))), "readers share an unchanged one");
+    assert_eq!(
+        told[1].last(),
+        Some(&(inode(b), Some(Mode::Shared))),
+        "readers share an unchanged one"
+    );
     w.check();
 }
 
@@ -27,7 +34,11 @@ async fn bad_pointers_never_expose_other_files() {
     let w = World::new(2, 4 * REGION, 1).await;
     let (mine, other) = (create(&w.disk(1), 7).await, create(&w.disk(1), 8).await);
     assert_eq!(read(&w.disk(2), mine).await, 7);
-    let token = w.disk(2).acquire(&[(inode(mine), Mode::Shared)]).await.unwrap();
+    let token = w
+        .disk(2)
+        .acquire(&[(inode(mine), Mode::Shared)])
+        .await
+        .unwrap();
     // Node 1 writes the other file back when it gives up its token.
     assert_eq!(read(&w.disk(2), other).await, 8);
     let found = w.disk(2).read_many(inode(mine), &[mine, other]).await;
@@ -45,8 +56,13 @@ async fn cached_reads_send_no_messages() {
     w.net.reset_counts();
     let reads = w.store.reads();
     for i in 0..100 {
-        let t = disk.try_acquire(&[(inode(b), Mode::Exclusive)]).expect("held");
-        assert_eq!(number(&disk.try_read(inode(b), b).expect("cached")), if i == 0 { 1 } else { i + 99 });
+        let t = disk
+            .try_acquire(&[(inode(b), Mode::Exclusive)])
+            .expect("held");
+        assert_eq!(
+            number(&disk.try_read(inode(b), b).expect("cached")),
+            if i == 0 { 1 } else { i + 99 }
+        );
         let c = disk.try_alloc(Use::Meta, Some(b), 1).expect("leased").start;
         let t2 = disk.adopt(inode(c));
         let mut op = Operation::new();
@@ -59,22 +75,39 @@ async fn cached_reads_send_no_messages() {
     assert_eq!(w.store.reads(), reads);
     disk.flush(&[FlushTarget::Object(inode(b))]).await.unwrap();
     assert_eq!(number(&w.store.peek(b).unwrap().0), 199);
-    assert_eq!(w.store.allocated().len(), 101, "its dependencies are also durable");
-    assert!(w.store.groups() < 10, "many blocks in few groups: {}", w.store.groups());
+    assert_eq!(
+        w.store.allocated().len(),
+        101,
+        "its dependencies are also durable"
+    );
+    assert!(
+        w.store.groups() < 10,
+        "many blocks in few groups: {}",
+        w.store.groups()
+    );
     w.check();
 }
 
 #[tokio::test(start_paused = true)]
 async fn survivors_keep_their_tokens() {
     let mut w = World::new(3, 4 * REGION, 3).await;
-    let (a, b, c) = (create(&w.disk(1), 1).await, create(&w.disk(2), 2).await, create(&w.disk(3), 3).await);
+    let (a, b, c) = (
+        create(&w.disk(1), 1).await,
+        create(&w.disk(2), 2).await,
+        create(&w.disk(3), 3).await,
+    );
     for i in 1..=3 {
         w.disk(i).flush(&[FlushTarget::All]).await.unwrap();
     }
     change(&w.disk(2), c, 33).await;
     w.disk(2).flush(&[FlushTarget::All]).await.unwrap();
     w.down(2);
-    assert!(w.disk(1).try_acquire(&[(inode(a), Mode::Exclusive)]).is_some(), "the survivor still has its token");
+    assert!(
+        w.disk(1)
+            .try_acquire(&[(inode(a), Mode::Exclusive)])
+            .is_some(),
+        "the survivor still has its token"
+    );
     w.recovered().await;
     assert_eq!(read(&w.disk(1), b).await, 2);
     assert_eq!(change(&w.disk(3), c, 34).await, 33);
@@ -98,11 +131,17 @@ async fn blocks_are_never_allocated_twice() {
             for k in 0..e.len {
                 let b = BlockNo::new(e.start.mirror, e.start.index + k);
                 assert!(all.insert(b), "{b} twice, round {round}");
-                op.push(Write { class: WriteClass::FreshData, ..write(ObjectId::Inode(99 + i as u64), b, 1, vec![]) });
+                op.push(Write {
+                    class: WriteClass::FreshData,
+                    ..write(ObjectId::Inode(99 + i as u64), b, 1, vec![])
+                });
             }
             let disk = w.disk(i);
             disk.admit().await.unwrap();
-            let _t = disk.acquire(&[(ObjectId::Inode(99 + i as u64), Mode::Exclusive)]).await.unwrap();
+            let _t = disk
+                .acquire(&[(ObjectId::Inode(99 + i as u64), Mode::Exclusive)])
+                .await
+                .unwrap();
             disk.commit(op).unwrap();
         }
     }
@@ -123,7 +162,11 @@ async fn blocks_are_never_allocated_twice() {
         }
     };
     assert_eq!(error, DiskError::NoSpace);
-    assert_eq!(got as usize + 120 * 256, 2 * REGION as usize, "every block was found, those in the other's region, too");
+    assert_eq!(
+        got as usize + 120 * 256,
+        2 * REGION as usize,
+        "every block was found, those in the other's region, too"
+    );
     w.check();
 }
 
@@ -136,7 +179,12 @@ async fn allocation_succeeds_despite_unreachable_mirrors() {
     w.down(3);
     w.recovered().await;
     let disk = w.disk(5);
-    let alloc = || tokio::time::timeout(Duration::from_secs(10), disk.alloc(Use::Data, Some(BlockNo::new(away, 0)), 1024));
+    let alloc = || {
+        tokio::time::timeout(
+            Duration::from_secs(10),
+            disk.alloc(Use::Data, Some(BlockNo::new(away, 0)), 1024),
+        )
+    };
     let mut got = 0;
     let error = loop {
         match alloc().await.expect("alloc does not wait for the mirror") {
@@ -148,13 +196,27 @@ async fn allocation_succeeds_despite_unreachable_mirrors() {
         }
     };
     assert_eq!((error, got), (DiskError::OutOfReach, 4 * REGION));
-    let usage = tokio::time::timeout(Duration::from_secs(10), disk.usage()).await.expect("usage does not wait").unwrap();
-    assert_eq!((usage.blocks, usage.free, usage.is_partial), (u64::from(5 * REGION), 0, true));
+    let usage = tokio::time::timeout(Duration::from_secs(10), disk.usage())
+        .await
+        .expect("usage does not wait")
+        .unwrap();
+    assert_eq!(
+        (usage.blocks, usage.free, usage.is_partial),
+        (u64::from(5 * REGION), 0, true)
+    );
     w.store.silence(None);
     w.up(2);
     w.up(3);
     w.recovered().await;
-    assert_eq!(alloc().await.expect("the mirror is back").unwrap().start.mirror, away);
+    assert_eq!(
+        alloc()
+            .await
+            .expect("the mirror is back")
+            .unwrap()
+            .start
+            .mirror,
+        away
+    );
     w.check();
 }
 
@@ -171,18 +233,25 @@ async fn the_hot_path_is_measured() {
         for i in 0..n {
             f(u64::from(i));
         }
-        println!("{name}: {:.2} us", start.elapsed().as_secs_f64() * 1e6 / f64::from(n));
+        println!(
+            "{name}: {:.2} us",
+            start.elapsed().as_secs_f64() * 1e6 / f64::from(n)
+        );
     };
     let dir = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
-    time("create: alloc, adopt, commit of two blocks", 12000, &mut |i| {
-        let c = disk.try_alloc(Use::Meta, Some(b), 1).unwrap().start;
-        let t = disk.adopt(inode(c));
-        let mut op = Operation::new();
-        let first = op.push(write(inode(c), c, 5, vec![]));
-        op.push(write(inode(b), b, i + 100, vec![After::Write(first)]));
-        disk.commit(op).unwrap();
-        drop(t);
-    });
+    time(
+        "create: alloc, adopt, commit of two blocks",
+        12000,
+        &mut |i| {
+            let c = disk.try_alloc(Use::Meta, Some(b), 1).unwrap().start;
+            let t = disk.adopt(inode(c));
+            let mut op = Operation::new();
+            let first = op.push(write(inode(c), c, 5, vec![]));
+            op.push(write(inode(b), b, i + 100, vec![After::Write(first)]));
+            disk.commit(op).unwrap();
+            drop(t);
+        },
+    );
     drop(dir);
     time("acquire and release one token", 100_000, &mut |_| {
         drop(disk.try_acquire(&[(inode(b), Mode::Shared)]).unwrap());
@@ -192,20 +261,31 @@ async fn the_hot_path_is_measured() {
     });
     let _t = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
     time("commit over one block", 20_000, &mut |i| {
-        disk.commit(Operation { writes: vec![write(inode(b), b, i, vec![])], ..Operation::new() }).unwrap();
+        disk.commit(Operation {
+            writes: vec![write(inode(b), b, i, vec![])],
+            ..Operation::new()
+        })
+        .unwrap();
     });
     for k in 0..50u64 {
         disk.admit().await.unwrap();
         let e = disk.alloc(Use::Data, Some(b), 32).await.unwrap();
-        time("write 128 KiB: commit of 32 fresh blocks and the inode", 1, &mut |_| {
-            let mut op = Operation::new();
-            for n in 0..e.len {
-                let at = BlockNo::new(e.start.mirror, e.start.index + n);
-                op.push(Write { class: WriteClass::FreshData, ..write(inode(b), at, k, vec![]) });
-            }
-            op.push(write(inode(b), b, k, vec![After::DataOf(inode(b))]));
-            disk.commit(op).unwrap();
-        });
+        time(
+            "write 128 KiB: commit of 32 fresh blocks and the inode",
+            1,
+            &mut |_| {
+                let mut op = Operation::new();
+                for n in 0..e.len {
+                    let at = BlockNo::new(e.start.mirror, e.start.index + n);
+                    op.push(Write {
+                        class: WriteClass::FreshData,
+                        ..write(inode(b), at, k, vec![])
+                    });
+                }
+                op.push(write(inode(b), b, k, vec![After::DataOf(inode(b))]));
+                disk.commit(op).unwrap();
+            },
+        );
     }
     let start = std::time::Instant::now();
     disk.flush(&[FlushTarget::All]).await.unwrap();

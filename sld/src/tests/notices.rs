@@ -33,12 +33,22 @@ fn start(group: &FixedGroup, node: u32, heeded: &Heeded) -> Arc<Notices> {
     notices
 }
 
-fn run<F: Future<Output = ()>>(seed: u64, test: impl FnOnce(FixedGroup, Vec<Arc<Notices>>, Heeded) -> F) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+fn run<F: Future<Output = ()>>(
+    seed: u64,
+    test: impl FnOnce(FixedGroup, Vec<Arc<Notices>>, Heeded) -> F,
+) {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let group = FixedGroup::new(&SimNet::new(seed), test_config(3, 2, 16_384));
         group.set_auto(&[Layer::Cluster, Layer::Mirror, Layer::Sld, Layer::Fs]);
-        let heeded = Heeded { counts: Arc::default(), may: Arc::new(Semaphore::new(0)) };
+        let heeded = Heeded {
+            counts: Arc::default(),
+            may: Arc::new(Semaphore::new(0)),
+        };
         let nodes = (1..=3).map(|n| start(&group, n, &heeded)).collect();
         tokio::time::timeout(Duration::from_secs(600), test(group, nodes, heeded))
             .await
@@ -56,15 +66,19 @@ fn notices_complete_once_all_nodes_acknowledge() {
             });
             tokio::time::sleep(Duration::from_secs(2)).await;
             assert!(!told.is_finished(), "no node has acknowledged the notice");
-            // A notice that is repeated takes effect once. It may take effect again if the acknowledgement or the
-            // sender's session was lost.
+            // A notice that is repeated takes effect once. It may take effect again if the
+            // acknowledgement or the sender's session was lost.
             heeded.may.add_permits(1);
             if seed % 2 == 1 {
                 group.net().break_session(NodeId(1), NodeId(2));
             }
             told.await.unwrap();
             let counts = heeded.counts.lock().clone();
-            assert_eq!(counts.keys().copied().collect::<Vec<_>>(), [2, 3], "seed {seed}");
+            assert_eq!(
+                counts.keys().copied().collect::<Vec<_>>(),
+                [2, 3],
+                "seed {seed}"
+            );
             assert!(
                 seed % 2 == 1 || counts.values().all(|count| *count <= 2),
                 "the notice was sent about 20 times: seed {seed}: {counts:?}"

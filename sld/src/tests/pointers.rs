@@ -1,7 +1,9 @@
 //! Writes and frees through wrong pointers, and mirrors that have reverted.
 
 use crate::tests::world::{REGION, World, create, inode, number, one, page};
-use crate::{Content, Disk, DiskError, FlushTarget, Kind, Mode, PulsarDisk, Tag, Use, Write, WriteClass};
+use crate::{
+    Content, Disk, DiskError, FlushTarget, Kind, Mode, PulsarDisk, Tag, Use, Write, WriteClass,
+};
 use cluster::config::{Applied, Command, PoolCommand};
 use cluster::{BlockNo, FsId, MirrorId, NodeId};
 use std::time::Duration;
@@ -12,14 +14,39 @@ const ALL: &[FlushTarget] = &[FlushTarget::All];
 const LONG: Duration = Duration::from_secs(30);
 
 /// Changes data blocks in the name of a file.
-async fn put(disk: &PulsarDisk, file: BlockNo, block: BlockNo, len: u32, content: Content) -> Result<(), DiskError> {
-    let _tokens = disk.acquire(&[(inode(file), Mode::Exclusive)]).await.unwrap();
-    let tag = Tag { kind: Kind::Data, owner: file.pack(), offset: 0, birth: 1 };
-    disk.commit(one(Write { block, len, object: inode(file), content, tag, class: WriteClass::OverwrittenData, after: vec![] }))
+async fn put(
+    disk: &PulsarDisk,
+    file: BlockNo,
+    block: BlockNo,
+    len: u32,
+    content: Content,
+) -> Result<(), DiskError> {
+    let _tokens = disk
+        .acquire(&[(inode(file), Mode::Exclusive)])
+        .await
+        .unwrap();
+    let tag = Tag {
+        kind: Kind::Data,
+        owner: file.pack(),
+        offset: 0,
+        birth: 1,
+    };
+    disk.commit(one(Write {
+        block,
+        len,
+        object: inode(file),
+        content,
+        tag,
+        class: WriteClass::OverwrittenData,
+        after: vec![],
+    }))
 }
 
 async fn get(disk: &PulsarDisk, file: BlockNo, block: BlockNo) -> u64 {
-    let _tokens = timeout(LONG, disk.acquire(&[(inode(file), Mode::Shared)])).await.unwrap().unwrap();
+    let _tokens = timeout(LONG, disk.acquire(&[(inode(file), Mode::Shared)]))
+        .await
+        .unwrap()
+        .unwrap();
     number(&disk.read(inode(file), block).await.unwrap())
 }
 
@@ -27,25 +54,59 @@ async fn get(disk: &PulsarDisk, file: BlockNo, block: BlockNo) -> u64 {
 async fn two_files(disk: &PulsarDisk) -> (BlockNo, BlockNo, BlockNo) {
     let (owner, other) = (create(disk, 1).await, create(disk, 2).await);
     let block = disk.alloc(Use::Data, None, 1).await.unwrap().start;
-    put(disk, owner, block, 1, Content::Data(page(7))).await.unwrap();
+    put(disk, owner, block, 1, Content::Data(page(7)))
+        .await
+        .unwrap();
     (owner, block, other)
 }
 
 #[tokio::test(start_paused = true)]
 async fn wrong_pointers_destroy_nothing() {
-    for (content, len) in [(Content::Data(page(8)), 1), (Content::Zeros, 1), (Content::Free, 1), (Content::Free, 40)] {
+    for (content, len) in [
+        (Content::Data(page(8)), 1),
+        (Content::Zeros, 1),
+        (Content::Free, 1),
+        (Content::Free, 40),
+    ] {
         let world = World::new(2, REGION, 1).await;
         let disk = world.disk(1);
         let (owner, block, other) = two_files(&disk).await;
-        assert_eq!(put(&disk, other, block, len, content.clone()).await, Err(DiskError::Corrupt(block)), "still in memory");
+        assert_eq!(
+            put(&disk, other, block, len, content.clone()).await,
+            Err(DiskError::Corrupt(block)),
+            "still in memory"
+        );
         disk.flush(ALL).await.unwrap();
-        put(&disk, other, block, len, content.clone()).await.unwrap();
-        assert_eq!(get(&disk, owner, block).await, 7, "the owner never sees the wrong version");
+        put(&disk, other, block, len, content.clone())
+            .await
+            .unwrap();
+        assert_eq!(
+            get(&disk, owner, block).await,
+            7,
+            "the owner never sees the wrong version"
+        );
         let is_lost = content != Content::Free;
-        assert_eq!(disk.flush(&[FlushTarget::Object(inode(other))]).await.is_err(), is_lost);
-        assert_eq!(*world.n(1).told.lost.lock(), Vec::from_iter(is_lost.then(|| inode(other))));
-        assert_eq!((get(&disk, owner, block).await, get(&world.disk(2), owner, block).await), (7, 7));
-        assert_ne!(disk.alloc(Use::Data, Some(block), 1).await.unwrap().start, block);
+        assert_eq!(
+            disk.flush(&[FlushTarget::Object(inode(other))])
+                .await
+                .is_err(),
+            is_lost
+        );
+        assert_eq!(
+            *world.n(1).told.lost.lock(),
+            Vec::from_iter(is_lost.then(|| inode(other)))
+        );
+        assert_eq!(
+            (
+                get(&disk, owner, block).await,
+                get(&world.disk(2), owner, block).await
+            ),
+            (7, 7)
+        );
+        assert_ne!(
+            disk.alloc(Use::Data, Some(block), 1).await.unwrap().start,
+            block
+        );
         world.check();
     }
 }
@@ -57,8 +118,13 @@ async fn wrong_pointers_spare_new_allocations() {
     let (owner, first, other) = two_files(&disk).await;
     let next = BlockNo::new(first.mirror, first.index + 1);
     put(&disk, other, next, 1, Content::Free).await.unwrap();
-    assert_eq!(disk.alloc(Use::Data, Some(next), 1).await.unwrap().start, next);
-    put(&disk, owner, next, 1, Content::Data(page(9))).await.unwrap();
+    assert_eq!(
+        disk.alloc(Use::Data, Some(next), 1).await.unwrap().start,
+        next
+    );
+    put(&disk, owner, next, 1, Content::Data(page(9)))
+        .await
+        .unwrap();
     disk.flush(ALL).await.unwrap();
     assert_eq!(number(&world.store.peek(next).unwrap().0), 9);
     assert_eq!(disk.status().allocated, 0);
@@ -72,7 +138,15 @@ async fn owners_free_half_written_runs() {
     let start = disk.alloc(Use::Data, None, 100).await.unwrap().start;
     put(&disk, file, start, 50, Content::Zeros).await.unwrap();
     disk.flush(ALL).await.unwrap();
-    put(&disk, file, BlockNo::new(start.mirror, start.index + 50), 50, Content::Zeros).await.unwrap();
+    put(
+        &disk,
+        file,
+        BlockNo::new(start.mirror, start.index + 50),
+        50,
+        Content::Zeros,
+    )
+    .await
+    .unwrap();
     put(&disk, file, start, 100, Content::Free).await.unwrap();
     disk.flush(ALL).await.unwrap();
     assert_eq!(world.store.allocated(), [file]);
@@ -92,20 +166,38 @@ async fn failed_writes_strand_no_revoke() {
 #[tokio::test(start_paused = true)]
 async fn only_repairs_allocate_in_suspect_mirrors() {
     let mut world = World::new(3, REGION, 1).await;
-    for switch in [PoolCommand::Enable, PoolCommand::EnableShrinking, PoolCommand::EnableSafeguards] {
-        assert_eq!(world.group.apply(&Command::Pool(switch(world.group.config().up()))), Applied::Ok);
+    for switch in [
+        PoolCommand::Enable,
+        PoolCommand::EnableShrinking,
+        PoolCommand::EnableSafeguards,
+    ] {
+        assert_eq!(
+            world
+                .group
+                .apply(&Command::Pool(switch(world.group.config().up()))),
+            Applied::Ok
+        );
     }
     world.down(2);
     world.recovered().await;
     world.down(3);
     world.up(2);
-    assert_eq!(world.group.apply(&Command::NodeRemove { node: NodeId(3), accept_loss: true }), Applied::Ok);
+    assert_eq!(
+        world.group.apply(&Command::NodeRemove {
+            node: NodeId(3),
+            accept_loss: true
+        }),
+        Applied::Ok
+    );
     world.recovered().await;
     let (disk, suspect) = (world.disk(2), MirrorId(2));
     assert_eq!(world.group.config().suspects(FS), [suspect].into());
     let near = Some(BlockNo::new(suspect, 0));
     let full = loop {
-        match timeout(LONG, disk.alloc(Use::Data, near, REGION)).await.unwrap() {
+        match timeout(LONG, disk.alloc(Use::Data, near, REGION))
+            .await
+            .unwrap()
+        {
             Ok(extent) => assert_ne!(extent.start.mirror, suspect),
             Err(error) => break error,
         }
@@ -116,9 +208,21 @@ async fn only_repairs_allocate_in_suspect_mirrors() {
     let late = timeout(LONG, repair.alloc(Use::Meta, None, 1)).await;
     assert!(late.is_err(), "a late answer is no lack of space: {late:?}");
     world.store.hang_regions(false);
-    assert_eq!(repair.alloc(Use::Meta, None, 1).await.unwrap().start.mirror, suspect);
-    assert_eq!(disk.alloc(Use::Meta, None, 1).await, Err(DiskError::OutOfReach));
-    world.group.apply(&Command::Pool(PoolCommand::Repaired(FS, world.group.config().epoch)));
+    assert_eq!(
+        repair.alloc(Use::Meta, None, 1).await.unwrap().start.mirror,
+        suspect
+    );
+    assert_eq!(
+        disk.alloc(Use::Meta, None, 1).await,
+        Err(DiskError::OutOfReach)
+    );
+    world.group.apply(&Command::Pool(PoolCommand::Repaired(
+        FS,
+        world.group.config().epoch,
+    )));
     tokio::time::sleep(Duration::from_millis(10)).await;
-    assert_eq!(disk.alloc(Use::Data, None, 1).await.unwrap().start.mirror, suspect);
+    assert_eq!(
+        disk.alloc(Use::Data, None, 1).await.unwrap().start.mirror,
+        suspect
+    );
 }

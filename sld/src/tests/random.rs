@@ -1,9 +1,11 @@
-//! Random files on three nodes, each an inode with data blocks. Concurrent operations create, read, overwrite, extend,
-//! truncate and remove them. Every read under a token must see what the last commit on any node wrote, even when nodes die.
+//! Random files on three nodes, each an inode with data blocks. Concurrent operations create, read,
+//! overwrite, extend, truncate and remove them. Every read under a token must see what the last
+//! commit on any node wrote, even when nodes die.
 
 use crate::tests::world::{World, inode};
 use crate::{
-    After, Content, Disk, DiskError, Extent, FlushTarget, Kind, Mode, Operation, Options, PulsarDisk, Tag, Use, Write, WriteClass,
+    After, Content, Disk, DiskError, Extent, FlushTarget, Kind, Mode, Operation, Options,
+    PulsarDisk, Tag, Use, Write, WriteClass,
 };
 use bytes::Bytes;
 use cluster::testing::Rng;
@@ -13,7 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A file: a number that changes with every commit, and its data blocks. Each block has the number with which it was written.
+/// A file: a number that changes with every commit, and its data blocks. Each block has the number
+/// with which it was written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct File {
     number: u64,
@@ -32,8 +35,13 @@ impl File {
         if word(0) != 0x1234 {
             return None;
         }
-        let data = (0..word(2) as usize).map(|i| (BlockNo::unpack(word(3 + 2 * i)), word(4 + 2 * i))).collect();
-        Some(File { number: word(1), data })
+        let data = (0..word(2) as usize)
+            .map(|i| (BlockNo::unpack(word(3 + 2 * i)), word(4 + 2 * i)))
+            .collect();
+        Some(File {
+            number: word(1),
+            data,
+        })
     }
 }
 
@@ -63,9 +71,29 @@ struct Worker {
     rng: Rng,
 }
 
-fn write(b: BlockNo, at: BlockNo, kind: Kind, content: Content, class: WriteClass, after: Vec<After>) -> Write {
-    let tag = Tag { kind, owner: b.pack(), offset: 0, birth: 1 };
-    Write { block: at, len: 1, object: inode(b), content, tag, class, after }
+fn write(
+    b: BlockNo,
+    at: BlockNo,
+    kind: Kind,
+    content: Content,
+    class: WriteClass,
+    after: Vec<After>,
+) -> Write {
+    let tag = Tag {
+        kind,
+        owner: b.pack(),
+        offset: 0,
+        birth: 1,
+    };
+    Write {
+        block: at,
+        len: 1,
+        object: inode(b),
+        content,
+        tag,
+        class,
+        after,
+    }
 }
 
 impl Worker {
@@ -87,7 +115,14 @@ impl Worker {
             if self.rng.percent(20) {
                 *number = n;
                 let content = Content::Data(block(&[b.pack(), n]));
-                op.push(write(b, *at, Kind::Data, content, WriteClass::OverwrittenData, vec![]));
+                op.push(write(
+                    b,
+                    *at,
+                    Kind::Data,
+                    content,
+                    WriteClass::OverwrittenData,
+                    vec![],
+                ));
             }
         }
         for k in 0..fresh.map_or(0, |e| e.len) {
@@ -95,7 +130,14 @@ impl Worker {
             let at = BlockNo::new(start.mirror, start.index + k);
             file.data.push((at, n));
             let content = Content::Data(block(&[b.pack(), n]));
-            op.push(write(b, at, Kind::Data, content, WriteClass::FreshData, vec![]));
+            op.push(write(
+                b,
+                at,
+                Kind::Data,
+                content,
+                WriteClass::FreshData,
+                vec![],
+            ));
         }
     }
 
@@ -112,19 +154,36 @@ impl Worker {
                     }
                     Err(e) => return Err(e),
                 };
-                assert!(!self.model.lock().files.contains_key(&b), "{b} was allocated but is still a file");
+                assert!(
+                    !self.model.lock().files.contains_key(&b),
+                    "{b} was allocated but is still a file"
+                );
                 let tokens = disk.adopt(inode(b));
                 if self.rng.percent(10) {
                     disk.unalloc(Extent { start: b, len: 1 });
                     return Ok(());
                 }
-                let mut file = File { number: self.number(), data: Vec::new() };
+                let mut file = File {
+                    number: self.number(),
+                    data: Vec::new(),
+                };
                 let mut op = Operation::new();
                 let count = self.rng.below(5) as u32;
-                let fresh = if count > 0 { disk.alloc(Use::Data, Some(b), count).await.ok() } else { None };
+                let fresh = if count > 0 {
+                    disk.alloc(Use::Data, Some(b), count).await.ok()
+                } else {
+                    None
+                };
                 self.put(&mut op, b, &mut file, fresh);
                 let after = vec![After::DataOf(inode(b))];
-                op.push(write(b, b, Kind::Inode, Content::Data(file.encode()), WriteClass::Metadata, after));
+                op.push(write(
+                    b,
+                    b,
+                    Kind::Inode,
+                    Content::Data(file.encode()),
+                    WriteClass::Metadata,
+                    after,
+                ));
                 disk.commit(op)?;
                 let mut m = self.model.lock();
                 m.files.insert(b, file);
@@ -143,7 +202,9 @@ impl Worker {
             10..=14 => {
                 let Some(b) = self.pick() else { return Ok(()) };
                 let Some(c) = self.pick() else { return Ok(()) };
-                let _tokens = disk.acquire(&[(inode(b), Mode::Exclusive), (inode(c), Mode::Exclusive)]).await?;
+                let _tokens = disk
+                    .acquire(&[(inode(b), Mode::Exclusive), (inode(c), Mode::Exclusive)])
+                    .await?;
                 let mut files = BTreeMap::new();
                 for x in [b, c] {
                     if let Some(f) = self.read(x).await? {
@@ -154,7 +215,9 @@ impl Worker {
                 for (x, f) in &mut files {
                     f.number = self.number();
                     let fresh = if f.data.len() < 20 && self.rng.percent(30) {
-                        disk.alloc(Use::Data, f.data.last().map(|d| d.0), 3).await.ok()
+                        disk.alloc(Use::Data, f.data.last().map(|d| d.0), 3)
+                            .await
+                            .ok()
                     } else {
                         None
                     };
@@ -164,10 +227,28 @@ impl Worker {
                         after.push(After::Block(b));
                     }
                     // Truncate by one block, and free that block after the inode.
-                    let truncated = if self.rng.percent(30) { f.data.pop() } else { None };
-                    let i = op.push(write(*x, *x, Kind::Inode, Content::Data(f.encode()), WriteClass::Metadata, after));
+                    let truncated = if self.rng.percent(30) {
+                        f.data.pop()
+                    } else {
+                        None
+                    };
+                    let i = op.push(write(
+                        *x,
+                        *x,
+                        Kind::Inode,
+                        Content::Data(f.encode()),
+                        WriteClass::Metadata,
+                        after,
+                    ));
                     if let Some((at, _)) = truncated {
-                        op.push(write(*x, at, Kind::Free, Content::Free, WriteClass::Metadata, vec![After::Write(i)]));
+                        op.push(write(
+                            *x,
+                            at,
+                            Kind::Free,
+                            Content::Free,
+                            WriteClass::Metadata,
+                            vec![After::Write(i)],
+                        ));
                     }
                 }
                 disk.commit(op)?;
@@ -180,15 +261,42 @@ impl Worker {
             15 | 16 => {
                 let Some(b) = self.pick() else { return Ok(()) };
                 let _tokens = disk.acquire(&[(inode(b), Mode::Exclusive)]).await?;
-                let Some(f) = self.read(b).await? else { return Ok(()) };
+                let Some(f) = self.read(b).await? else {
+                    return Ok(());
+                };
                 let mut op = Operation::new();
-                // First write an inode without data, then free the blocks, and then the inode itself.
-                let empty = File { number: self.number(), data: Vec::new() };
-                let i = op.push(write(b, b, Kind::Inode, Content::Data(empty.encode()), WriteClass::Metadata, vec![]));
+                // First write an inode without data, then free the blocks, and then the inode
+                // itself.
+                let empty = File {
+                    number: self.number(),
+                    data: Vec::new(),
+                };
+                let i = op.push(write(
+                    b,
+                    b,
+                    Kind::Inode,
+                    Content::Data(empty.encode()),
+                    WriteClass::Metadata,
+                    vec![],
+                ));
                 for (at, _) in &f.data {
-                    op.push(write(b, *at, Kind::Free, Content::Free, WriteClass::Metadata, vec![After::Write(i)]));
+                    op.push(write(
+                        b,
+                        *at,
+                        Kind::Free,
+                        Content::Free,
+                        WriteClass::Metadata,
+                        vec![After::Write(i)],
+                    ));
                 }
-                op.push(write(b, b, Kind::Free, Content::Free, WriteClass::Metadata, vec![After::Write(i)]));
+                op.push(write(
+                    b,
+                    b,
+                    Kind::Free,
+                    Content::Free,
+                    WriteClass::Metadata,
+                    vec![After::Write(i)],
+                ));
                 disk.commit(op)?;
                 let mut m = self.model.lock();
                 m.files.remove(&b);
@@ -197,7 +305,9 @@ impl Worker {
             17 => {
                 let target = match self.rng.below(3) {
                     0 => FlushTarget::All,
-                    _ => self.pick().map_or(FlushTarget::All, |b| FlushTarget::Object(inode(b))),
+                    _ => self
+                        .pick()
+                        .map_or(FlushTarget::All, |b| FlushTarget::Object(inode(b))),
                 };
                 disk.flush(&[target]).await?;
             }
@@ -221,12 +331,24 @@ impl Worker {
         let seen = File::decode(&data).filter(|_| !data.iter().all(|x| *x == 0));
         let truth = self.model.lock().files.get(&b).cloned();
         // After a block was freed, a stale reference may still show its old contents.
-        assert!(seen == truth || truth.is_none(), "n{} reads {b}: {seen:?}, committed {truth:?}", self.node);
+        assert!(
+            seen == truth || truth.is_none(),
+            "n{} reads {b}: {seen:?}, committed {truth:?}",
+            self.node
+        );
         if let Some(f) = &truth {
             let blocks: Vec<BlockNo> = f.data.iter().map(|d| d.0).collect();
-            for (data, (at, n)) in self.disk.read_many(inode(b), &blocks).await?.iter().zip(&f.data) {
-                let word = |i: usize| u64::from_le_bytes(data[i * 8..i * 8 + 8].try_into().unwrap());
-                // The number may be above the inode's, if a node has written the data and died before it wrote the inode.
+            for (data, (at, n)) in self
+                .disk
+                .read_many(inode(b), &blocks)
+                .await?
+                .iter()
+                .zip(&f.data)
+            {
+                let word =
+                    |i: usize| u64::from_le_bytes(data[i * 8..i * 8 + 8].try_into().unwrap());
+                // The number may be above the inode's, if a node has written the data and died
+                // before it wrote the inode.
                 assert!(
                     word(0) == b.pack() && word(1) >= *n,
                     "n{} reads {at} of {b}: {:x} {} for {n}",
@@ -240,8 +362,19 @@ impl Worker {
     }
 }
 
-fn work(world: &World, model: &Shared, node: usize, seed: u64, steps: u64) -> tokio::task::JoinHandle<()> {
-    let mut worker = Worker { disk: world.disk(node), node, model: model.clone(), rng: Rng::new(seed) };
+fn work(
+    world: &World,
+    model: &Shared,
+    node: usize,
+    seed: u64,
+    steps: u64,
+) -> tokio::task::JoinHandle<()> {
+    let mut worker = Worker {
+        disk: world.disk(node),
+        node,
+        model: model.clone(),
+        rng: Rng::new(seed),
+    };
     tokio::spawn(async move {
         for _ in 0..steps {
             match worker.step().await {
@@ -254,17 +387,27 @@ fn work(world: &World, model: &Shared, node: usize, seed: u64, steps: u64) -> to
 }
 
 fn options() -> Options {
-    Options { cache_bytes: 64 << 10, dirty_bytes: 256 << 10, tokens: 20, ..Options::default() }
+    Options {
+        cache_bytes: 64 << 10,
+        dirty_bytes: 256 << 10,
+        tokens: 20,
+        ..Options::default()
+    }
 }
 
-/// Runs six workers on `nodes` of three nodes, without faults. Returns the number of steps done, the number of times that
-/// there was no space, and the run's trace.
+/// Runs six workers on `nodes` of three nodes, without faults. Returns the number of steps done,
+/// the number of times that there was no space, and the run's trace.
 async fn quiet(seed: u64, blocks: u32, nodes: usize) -> (u64, u64, u64) {
     let w = World::with(3, blocks, seed, options()).await;
     let model = Shared::default();
-    let workers: Vec<_> = (0..6).map(|i| work(&w, &model, 1 + i % nodes, seed * 100 + i as u64, 120)).collect();
+    let workers: Vec<_> = (0..6)
+        .map(|i| work(&w, &model, 1 + i % nodes, seed * 100 + i as u64, 120))
+        .collect();
     for h in workers {
-        tokio::time::timeout(Duration::from_secs(600), h).await.expect("progress").expect("no panic");
+        tokio::time::timeout(Duration::from_secs(600), h)
+            .await
+            .expect("progress")
+            .expect("no panic");
     }
     w.check();
     for i in 1..=3 {
@@ -273,7 +416,11 @@ async fn quiet(seed: u64, blocks: u32, nodes: usize) -> (u64, u64, u64) {
     }
     // The disks must have what was committed, and no other block may be allocated.
     let m = model.lock();
-    let mut used: Vec<BlockNo> = m.files.iter().flat_map(|(b, f)| f.data.iter().map(|d| d.0).chain([*b])).collect();
+    let mut used: Vec<BlockNo> = m
+        .files
+        .iter()
+        .flat_map(|(b, f)| f.data.iter().map(|d| d.0).chain([*b]))
+        .collect();
     used.sort();
     assert_eq!(used, w.store.allocated(), "seed {seed}");
     for (b, f) in &m.files {
@@ -301,9 +448,9 @@ async fn three_nearly_full_nodes_match_oracle() {
     assert!(full > 0, "the disk never filled up");
 }
 
-/// This failed with seed 25. A node reads the free blocks from the disks again and again. The disks know that a block is free
-/// before the node that has freed it does. The node gave such a block to a new file, and took it away again when it learned
-/// of the free.
+/// This failed with seed 25. A node reads the free blocks from the disks again and again. The disks
+/// know that a block is free before the node that has freed it does. The node gave such a block to
+/// a new file, and took it away again when it learned of the free.
 #[tokio::test(start_paused = true)]
 async fn nearly_full_single_node_matches_oracle() {
     let mut full = 0;
@@ -316,14 +463,29 @@ async fn nearly_full_single_node_matches_oracle() {
 /// Forgets the unwritten changes of a dead node. The disks are authoritative.
 fn forget(w: &World, model: &Shared, node: usize) {
     let mut m = model.lock();
-    let written: Vec<BlockNo> = m.writer.iter().filter(|(_, n)| **n == node).map(|(b, _)| *b).collect();
+    let written: Vec<BlockNo> = m
+        .writer
+        .iter()
+        .filter(|(_, n)| **n == node)
+        .map(|(b, _)| *b)
+        .collect();
     for b in written {
-        match w.store.peek(b).filter(|(_, tag)| tag.kind == Kind::Inode).and_then(|(data, _)| File::decode(&data)) {
+        match w
+            .store
+            .peek(b)
+            .filter(|(_, tag)| tag.kind == Kind::Inode)
+            .and_then(|(data, _)| File::decode(&data))
+        {
             Some(f) => {
-                // Data may be newer than the inode. It is never older, and never that of another file.
+                // Data may be newer than the inode. It is never older, and never that of another
+                // file.
                 for (at, n) in &f.data {
-                    let (data, tag) = w.store.peek(*at).expect("data are durable before their inode");
-                    let word = |i: usize| u64::from_le_bytes(data[i * 8..i * 8 + 8].try_into().unwrap());
+                    let (data, tag) = w
+                        .store
+                        .peek(*at)
+                        .expect("data are durable before their inode");
+                    let word =
+                        |i: usize| u64::from_le_bytes(data[i * 8..i * 8 + 8].try_into().unwrap());
                     assert_eq!((tag.kind, word(0)), (Kind::Data, b.pack()), "{at} of {b}");
                     assert!(word(1) >= *n, "{at} of {b}: {} is older than {n}", word(1));
                 }
@@ -337,7 +499,10 @@ fn forget(w: &World, model: &Shared, node: usize) {
 
 #[tokio::test(start_paused = true)]
 async fn restarting_nodes_match_the_oracle() {
-    let count = std::env::var("SLD_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(2);
+    let count = std::env::var("SLD_SEEDS")
+        .ok()
+        .and_then(|s| s.parse().ok())
+        .unwrap_or(2);
     for seed in 21..21 + count {
         println!("seed {seed}");
         let mut w = World::with(3, 4096, seed, options()).await;
@@ -345,8 +510,17 @@ async fn restarting_nodes_match_the_oracle() {
         let model = Shared::default();
         let mut rng = Rng::new(seed);
         for round in 0..6 {
-            let mut workers: Vec<_> =
-                (0..6).map(|i| Some(work(&w, &model, 1 + i % 3, seed * 1000 + round * 10 + i as u64, 60))).collect();
+            let mut workers: Vec<_> = (0..6)
+                .map(|i| {
+                    Some(work(
+                        &w,
+                        &model,
+                        1 + i % 3,
+                        seed * 1000 + round * 10 + i as u64,
+                        60,
+                    ))
+                })
+                .collect();
             tokio::time::sleep(Duration::from_millis(rng.range(20..400))).await;
             let victim = rng.range(1..4) as usize;
             for i in [victim - 1, victim + 2] {
@@ -377,7 +551,10 @@ async fn restarting_nodes_match_the_oracle() {
         for (b, f) in &m.files {
             for at in f.data.iter().map(|d| d.0).chain([*b]) {
                 assert!(seen.insert(at), "{at} belongs to two files");
-                assert!(w.store.peek(at).is_some_and(|(_, t)| t.kind != Kind::Free), "{at} of {b} is not allocated");
+                assert!(
+                    w.store.peek(at).is_some_and(|(_, t)| t.kind != Kind::Free),
+                    "{at} of {b} is not allocated"
+                );
             }
         }
         assert!(m.done > 300, "{}", m.done);

@@ -39,7 +39,10 @@ async fn the_first_freed_block_ends_the_wait() {
         sleep(Duration::from_secs(2)).await;
         disk.unalloc(block);
     };
-    assert_eq!(tokio::join!(disk.alloc(Use::Data, None, 1), free).0, Ok(block));
+    assert_eq!(
+        tokio::join!(disk.alloc(Use::Data, None, 1), free).0,
+        Ok(block)
+    );
     assert!(began.elapsed() < Duration::from_secs(4));
 }
 
@@ -48,14 +51,25 @@ async fn a_full_disk_sends_few_notices() {
     let w = World::new(2, 64, 2).await;
     let disk = w.disk(1);
     fill(&disk).await;
-    let (recalls, began) = (answer_after(&disk, Duration::from_millis(1)), Instant::now());
+    let (recalls, began) = (
+        answer_after(&disk, Duration::from_millis(1)),
+        Instant::now(),
+    );
     assert!(is_full(&disk).await && is_full(&disk).await);
-    assert_eq!(recalls.load(Relaxed), 2, "a program that tries again must see a removal in between");
+    assert_eq!(
+        recalls.load(Relaxed),
+        2,
+        "a program that tries again must see a removal in between"
+    );
     for _ in 0..500 {
         assert!(is_full(&disk).await && disk.has_space(1000).await == Ok(false));
     }
     let allowed = 9 + began.elapsed().as_millis() / 100;
-    assert!(u128::from(recalls.load(Relaxed)) <= allowed.min(300), "{recalls:?} in {:?}", began.elapsed());
+    assert!(
+        u128::from(recalls.load(Relaxed)) <= allowed.min(300),
+        "{recalls:?} in {:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,9 +77,16 @@ async fn a_silent_node_delays_few_refusals() {
     let w = World::new(2, 64, 3).await;
     let disk = w.disk(1);
     fill(&disk).await;
-    let (recalls, began) = (answer_after(&disk, Duration::from_secs(3600)), Instant::now());
+    let (recalls, began) = (
+        answer_after(&disk, Duration::from_secs(3600)),
+        Instant::now(),
+    );
     for _ in 0..20 {
         assert!(is_full(&disk).await);
     }
-    assert!(recalls.load(Relaxed) == 1 && began.elapsed() < Duration::from_secs(15), "{recalls:?} in {:?}", began.elapsed());
+    assert!(
+        recalls.load(Relaxed) == 1 && began.elapsed() < Duration::from_secs(15),
+        "{recalls:?} in {:?}",
+        began.elapsed()
+    );
 }

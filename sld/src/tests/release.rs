@@ -16,20 +16,36 @@ const FS: FsId = FsId(1);
 async fn pooled() -> World {
     let world = World::new(3, REGION, 1).await;
     let nodes = world.group.config().up();
-    let commands = [PoolCommand::Enable(nodes.clone()), PoolCommand::EnableShrinking(nodes), PoolCommand::SetLimit(FS, None)];
-    for command in commands.map(Command::Pool).into_iter().chain([Command::FsFormatted { fs: FS }]) {
+    let commands = [
+        PoolCommand::Enable(nodes.clone()),
+        PoolCommand::EnableShrinking(nodes),
+        PoolCommand::SetLimit(FS, None),
+    ];
+    for command in commands
+        .map(Command::Pool)
+        .into_iter()
+        .chain([Command::FsFormatted { fs: FS }])
+    {
         assert_eq!(world.group.apply(&command), Applied::Ok);
     }
     world
 }
 
 fn promise_of_all(world: &World) -> Promise {
-    Promise { fs: FS, revision: world.group.config().revision(), mirrors: (1..=3).map(MirrorId).collect() }
+    Promise {
+        fs: FS,
+        revision: world.group.config().revision(),
+        mirrors: (1..=3).map(MirrorId).collect(),
+    }
 }
 
 async fn release_all(world: &World) {
-    let Promise { revision, mirrors, .. } = promise_of_all(world);
-    world.group.apply(&Command::Pool(PoolCommand::Release { revision, mirrors }));
+    let Promise {
+        revision, mirrors, ..
+    } = promise_of_all(world);
+    world
+        .group
+        .apply(&Command::Pool(PoolCommand::Release { revision, mirrors }));
     world.recovered().await;
     assert_eq!(world.disk(1).mirrors().len(), 1);
 }
@@ -38,12 +54,19 @@ async fn release_all(world: &World) {
 async fn promises_leave_out_unfinished_work() {
     let world = pooled().await;
     let (disk, promise) = (world.disk(1), promise_of_all(&world));
-    assert_eq!(disk.promise(&Promise { revision: Revision(promise.revision.0 + 1), ..promise.clone() }), None);
+    assert_eq!(
+        disk.promise(&Promise {
+            revision: Revision(promise.revision.0 + 1),
+            ..promise.clone()
+        }),
+        None
+    );
     let block = disk.alloc(Use::Meta, None, 1).await.unwrap().start;
     let others = &promise.mirrors - &VecSet::from([block.mirror]);
     let _tokens = disk.adopt(inode(block));
     for fill in [1, 2] {
-        disk.commit(one(write(inode(block), block, fill, vec![]))).unwrap();
+        disk.commit(one(write(inode(block), block, fill, vec![])))
+            .unwrap();
         assert_eq!(disk.promise(&promise), Some(others.clone()));
         disk.flush(&[FlushTarget::All]).await.unwrap();
         assert_eq!(disk.promise(&promise), Some(promise.mirrors.clone()));
@@ -56,17 +79,27 @@ async fn writers_outwait_a_lost_coordinator() {
     let (disk, promise) = (world.disk(1), promise_of_all(&world));
     disk.alloc(Use::Data, None, 1).await.unwrap();
     assert!(disk.promise(&promise).is_some());
-    timeout(Duration::from_secs(10), disk.alloc(Use::Data, None, 1)).await.unwrap().unwrap();
+    timeout(Duration::from_secs(10), disk.alloc(Use::Data, None, 1))
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(world.group.config().revision().0, promise.revision.0 + 1);
 }
 
-/// Checks that a writer waits for a minute. Returns the causes that it has named, without repetitions.
+/// Checks that a writer waits for a minute. Returns the causes that it has named, without
+/// repetitions.
 async fn causes_of_writer(world: &World) -> Vec<Cause> {
     let (disk, calls, mut causes) = (world.disk(1), world.n(1).sld.calls(), Vec::new());
     let mut write = pin!(calls.watch("write", None, Box::pin(disk.alloc(Use::Data, None, 1))));
     let sampled = poll_fn(|context| {
         let polled = write.as_mut().poll(context);
-        causes.extend(calls.sample().waiting.into_values().map(|(.., trace)| trace.cause));
+        causes.extend(
+            calls
+                .sample()
+                .waiting
+                .into_values()
+                .map(|(.., trace)| trace.cause),
+        );
         polled
     });
     assert!(timeout(Duration::from_secs(60), sampled).await.is_err());
@@ -74,7 +107,8 @@ async fn causes_of_writer(world: &World) -> Vec<Cause> {
     causes
 }
 
-/// Checks that a writer names the pool as its cause after its first search, also during all later ones.
+/// Checks that a writer names the pool as its cause after its first search, also during all later
+/// ones.
 async fn assert_awaits_pool(world: &World) {
     assert_eq!(causes_of_writer(world).await, [Cause::Space, Cause::Pool]);
 }
@@ -82,7 +116,13 @@ async fn assert_awaits_pool(world: &World) {
 fn clear(world: &World, mirror: MirrorId) {
     for (id, disk) in &world.group.config().disks {
         for area in disk.waste.iter().filter(|area| area.mirror == mirror) {
-            assert_eq!(world.group.apply(&Command::AreaCleared { disk: *id, area: *area }), Applied::Ok);
+            assert_eq!(
+                world.group.apply(&Command::AreaCleared {
+                    disk: *id,
+                    area: *area
+                }),
+                Applied::Ok
+            );
         }
     }
 }
@@ -93,7 +133,10 @@ async fn writers_wait_while_space_is_zeroed() {
     release_all(&world).await;
     let disk = world.disk(1);
     assert_eq!(disk.usage().await.unwrap().free, u64::from(3 * REGION));
-    assert_eq!(disk.alloc(Use::Data, None, REGION).await.unwrap().len, REGION);
+    assert_eq!(
+        disk.alloc(Use::Data, None, REGION).await.unwrap().len,
+        REGION
+    );
     assert_awaits_pool(&world).await;
 }
 
@@ -105,8 +148,16 @@ async fn early_data_does_not_await_space() {
     let disk = world.disk(1);
     let near = disk.alloc(Use::Data, None, REGION).await.unwrap().start;
     let sent = disk.send_early(near, crate::Tag::default(), vec![1; 256 << 10].into());
-    assert!(timeout(Duration::from_secs(3), sent).await.expect("it waits for the pool").is_none());
-    timeout(Duration::from_secs(1), world.disk(2).lock_out_early_data()).await.unwrap().unwrap();
+    assert!(
+        timeout(Duration::from_secs(3), sent)
+            .await
+            .expect("it waits for the pool")
+            .is_none()
+    );
+    timeout(Duration::from_secs(1), world.disk(2).lock_out_early_data())
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -130,7 +181,10 @@ async fn writers_name_a_hung_mirror() {
     let world = pooled().await;
     release_all(&world).await;
     world.store.hang_regions(true);
-    assert_eq!(causes_of_writer(&world).await, [Cause::Space, Cause::Mirror(MirrorId(1))]);
+    assert_eq!(
+        causes_of_writer(&world).await,
+        [Cause::Space, Cause::Mirror(MirrorId(1))]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,7 +192,10 @@ async fn writers_name_a_silent_mirror() {
     let world = pooled().await;
     release_all(&world).await;
     world.store.silence(Some(MirrorId(1)));
-    assert_eq!(causes_of_writer(&world).await, [Cause::Space, Cause::Mirror(MirrorId(1))]);
+    assert_eq!(
+        causes_of_writer(&world).await,
+        [Cause::Space, Cause::Mirror(MirrorId(1))]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -151,7 +208,13 @@ async fn a_hung_disk_causes_no_growth() {
     causes_of_writer(&world).await;
     assert_eq!(world.disk(1).mirrors().len(), 1);
     world.store.hang_regions(false);
-    timeout(Duration::from_secs(2), world.disk(1).alloc(Use::Data, None, 1)).await.unwrap().unwrap();
+    timeout(
+        Duration::from_secs(2),
+        world.disk(1).alloc(Use::Data, None, 1),
+    )
+    .await
+    .unwrap()
+    .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,10 +223,26 @@ async fn tokens_of_released_inodes_cover_their_blocks() {
     release_all(&world).await;
     let (first, second, gone) = (world.disk(1), world.disk(2), BlockNo::new(MirrorId(2), 7));
     let block = first.alloc(Use::Data, None, 1).await.unwrap().start;
-    let tokens = first.acquire(&[(inode(gone), Mode::Exclusive)]).await.unwrap();
-    first.commit(one(write(inode(gone), block, 5, vec![]))).unwrap();
+    let tokens = first
+        .acquire(&[(inode(gone), Mode::Exclusive)])
+        .await
+        .unwrap();
+    first
+        .commit(one(write(inode(gone), block, 5, vec![])))
+        .unwrap();
     drop(tokens);
-    let _tokens = second.acquire(&[(inode(gone), Mode::Exclusive)]).await.unwrap();
+    let _tokens = second
+        .acquire(&[(inode(gone), Mode::Exclusive)])
+        .await
+        .unwrap();
     assert_eq!(number(&second.read(inode(gone), block).await.unwrap()), 5);
-    assert_eq!(second.compare(Extent { start: gone, len: 1 }).await, Ok(true));
+    assert_eq!(
+        second
+            .compare(Extent {
+                start: gone,
+                len: 1
+            })
+            .await,
+        Ok(true)
+    );
 }

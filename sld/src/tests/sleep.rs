@@ -1,4 +1,5 @@
-//! A node keeps the clean blocks of an object whose token has left. It must wake only those that no node has changed.
+//! A node keeps the clean blocks of an object whose token has left. It must wake only those that no
+//! node has changed.
 
 use crate::tests::world::{REGION, World, create, inode, number, one, page, write};
 use crate::tokens::message::Membership;
@@ -16,7 +17,8 @@ impl File {
     pub(crate) async fn new(disk: &PulsarDisk) -> File {
         let mut file = File(vec![create(disk, 0).await]);
         for index in 1..8 {
-            file.0.push(disk.alloc(Use::Data, None, 1).await.unwrap().start);
+            file.0
+                .push(disk.alloc(Use::Data, None, 1).await.unwrap().start);
             file.change(disk, index, 0).await;
         }
         disk.flush(&[FlushTarget::All]).await.unwrap();
@@ -25,11 +27,20 @@ impl File {
 
     fn write(&self, index: usize, fill: u64) -> Write {
         let write = write(inode(self.0[0]), self.0[index], fill, Vec::new());
-        Write { tag: Tag { kind: Kind::Data, ..write.tag }, ..write }
+        Write {
+            tag: Tag {
+                kind: Kind::Data,
+                ..write.tag
+            },
+            ..write
+        }
     }
 
     async fn commit(&self, disk: &PulsarDisk, operation: Operation) {
-        let _token = disk.acquire(&[(inode(self.0[0]), Mode::Exclusive)]).await.unwrap();
+        let _token = disk
+            .acquire(&[(inode(self.0[0]), Mode::Exclusive)])
+            .await
+            .unwrap();
         disk.commit(operation).unwrap();
     }
 
@@ -41,8 +52,19 @@ impl File {
     pub(crate) async fn read(&self, disk: &dyn Disk) -> (u64, usize) {
         let object = inode(self.0[0]);
         let _token = disk.acquire(&[(object, Mode::Shared)]).await.unwrap();
-        let missing = self.0[1..].iter().filter(|block| disk.try_read(object, **block).is_none()).count();
-        (disk.read_many(object, &self.0).await.unwrap().iter().map(number).sum(), missing)
+        let missing = self.0[1..]
+            .iter()
+            .filter(|block| disk.try_read(object, **block).is_none())
+            .count();
+        (
+            disk.read_many(object, &self.0)
+                .await
+                .unwrap()
+                .iter()
+                .map(number)
+                .sum(),
+            missing,
+        )
     }
 }
 
@@ -57,12 +79,27 @@ async fn after_a_change() -> (World, File) {
 #[tokio::test(start_paused = true)]
 async fn only_changed_blocks_are_read_again() {
     let (world, file) = after_a_change().await;
-    assert_eq!(world.disk(1).try_read(inode(file.0[0]), file.0[2]), None, "it sleeps");
+    assert_eq!(
+        world.disk(1).try_read(inode(file.0[0]), file.0[2]),
+        None,
+        "it sleeps"
+    );
     file.change(&world.disk(3), 2, 10).await;
-    file.commit(&world.disk(2), one(Write { content: Content::Free, ..file.write(3, 0) })).await;
+    file.commit(
+        &world.disk(2),
+        one(Write {
+            content: Content::Free,
+            ..file.write(3, 0)
+        }),
+    )
+    .await;
     assert_eq!(file.read(&world.disk(1)).await, (11, 3));
     file.change(&world.disk(3), 4, 100).await;
-    assert_eq!(file.read(&world.disk(1)).await, (111, 2), "a free block never sleeps");
+    assert_eq!(
+        file.read(&world.disk(1)).await,
+        (111, 2),
+        "a free block never sleeps"
+    );
     world.check();
 }
 
@@ -73,22 +110,57 @@ async fn changed_structures_come_before_their_read() {
         let world = World::new(3, 4 * REGION, 1).await;
         let file = File::new(&world.disk(1)).await;
         for node in [1, 2] {
-            let writes = file.0.iter().map(|block| write(inode(file.0[0]), *block, node as u64, Vec::new())).collect();
-            file.commit(&world.disk(node), Operation { writes, ..Operation::new() }).await;
+            let writes = file
+                .0
+                .iter()
+                .map(|block| write(inode(file.0[0]), *block, node as u64, Vec::new()))
+                .collect();
+            file.commit(
+                &world.disk(node),
+                Operation {
+                    writes,
+                    ..Operation::new()
+                },
+            )
+            .await;
         }
         if has_free {
-            file.commit(&world.disk(2), one(Write { content: Content::Free, ..file.write(7, 0) })).await;
+            file.commit(
+                &world.disk(2),
+                one(Write {
+                    content: Content::Free,
+                    ..file.write(7, 0)
+                }),
+            )
+            .await;
         }
-        drop(world.disk(1).acquire(&[(inode(file.0[0]), Mode::Shared)]).await.unwrap());
+        drop(
+            world
+                .disk(1)
+                .acquire(&[(inode(file.0[0]), Mode::Shared)])
+                .await
+                .unwrap(),
+        );
         sleep(Duration::from_millis(100)).await;
-        assert_eq!(file.read(&world.disk(1)).await, if has_free { (14, 7) } else { (16, 0) });
+        assert_eq!(
+            file.read(&world.disk(1)).await,
+            if has_free { (14, 7) } else { (16, 0) }
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_operation_earns_one_changed_page() {
     let (world, file) = after_a_change().await;
-    let token = async || drop(world.disk(1).acquire(&[(inode(file.0[0]), Mode::Shared)]).await.unwrap());
+    let token = async || {
+        drop(
+            world
+                .disk(1)
+                .acquire(&[(inode(file.0[0]), Mode::Shared)])
+                .await
+                .unwrap(),
+        )
+    };
     file.read(&world.disk(1)).await;
     token().await;
     for index in 1..8 {
@@ -134,21 +206,55 @@ async fn a_reused_inode_wakes_nothing() {
     let world = World::new(3, 4 * REGION, 1).await;
     let (owner, file) = (world.disk(1), File::new(&world.disk(1)).await);
     assert_eq!(file.read(&world.disk(2)).await, (0, 7));
-    let writes = (0..8).map(|index| Write { content: Content::Free, ..file.write(index, 0) }).collect();
-    file.commit(&owner, Operation { writes, ..Operation::new() }).await;
+    let writes = (0..8)
+        .map(|index| Write {
+            content: Content::Free,
+            ..file.write(index, 0)
+        })
+        .collect();
+    file.commit(
+        &owner,
+        Operation {
+            writes,
+            ..Operation::new()
+        },
+    )
+    .await;
     owner.flush(&[FlushTarget::All]).await.unwrap();
     sleep(Duration::from_secs(1)).await;
     for (index, block) in file.0.iter().enumerate() {
-        assert_eq!(owner.alloc(if index == 0 { Use::Meta } else { Use::Data }, Some(*block), 1).await.unwrap().start, *block);
+        assert_eq!(
+            owner
+                .alloc(
+                    if index == 0 { Use::Meta } else { Use::Data },
+                    Some(*block),
+                    1
+                )
+                .await
+                .unwrap()
+                .start,
+            *block
+        );
     }
     let token = owner.adopt(inode(file.0[0]));
-    let writes = (0..8).map(|index| Write { content: Content::Data(page(1)), ..file.write(index, 0) }).collect();
-    owner.commit(Operation { writes, ..Operation::new() }).unwrap();
+    let writes = (0..8)
+        .map(|index| Write {
+            content: Content::Data(page(1)),
+            ..file.write(index, 0)
+        })
+        .collect();
+    owner
+        .commit(Operation {
+            writes,
+            ..Operation::new()
+        })
+        .unwrap();
     drop(token);
     assert_eq!(file.read(&world.disk(2)).await, (8, 7));
 }
 
-/// A master presumes that the lessee of a region holds an unknown inode. A new master can pick the number of that node's last grant.
+/// A master presumes that the lessee of a region holds an unknown inode. A new master can pick the
+/// number of that node's last grant.
 #[tokio::test(start_paused = true)]
 async fn numbers_of_former_masters_wake_nothing() {
     for grants in 0..5 {
@@ -178,6 +284,10 @@ async fn numbers_of_former_masters_wake_nothing() {
         file.change(&writer, 1, 1).await;
         let_go(&writer).await;
         file.read(&writer).await;
-        assert_eq!(file.read(&lessee).await.0, 1, "after {grants} further grants");
+        assert_eq!(
+            file.read(&lessee).await.0,
+            1,
+            "after {grants} further grants"
+        );
     }
 }

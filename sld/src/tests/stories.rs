@@ -1,15 +1,17 @@
-//! Stories: a node that is cut off and readmitted, limits, tokens and regions that change hands, shutdowns.
+//! Stories: a node that is cut off and readmitted, limits, tokens and regions that change hands,
+//! shutdowns.
 
 use crate::tests::world::fake::{FakeMirrors, FakeStore};
 use crate::tests::world::{REGION, Told, World, change, create, inode, number, one, read, write};
 use crate::{
-    After, Content, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Options, PulsarDisk, Sld, Upcalls, Use, Write,
-    WriteClass,
+    After, Content, Disk, DiskError, FlushTarget, Mode, ObjectId, Operation, Options, PulsarDisk,
+    Sld, Upcalls, Use, Write, WriteClass,
 };
 use cluster::config::Command;
 use cluster::testing::{SimClock, SimNet, test_config};
 use cluster::{
-    BlockNo, BoxFuture, Cluster, Config, Epoch, FsId, Incarnation, Instant, Layer, NodeId, ProposeError, Transport, View, watch,
+    BlockNo, BoxFuture, Cluster, Config, Epoch, FsId, Incarnation, Instant, Layer, NodeId,
+    ProposeError, Transport, View, watch,
 };
 use parking_lot::Mutex;
 use std::pin::pin;
@@ -29,7 +31,12 @@ struct Stub {
 impl Stub {
     fn new() -> Arc<Stub> {
         let config = test_config(1, 1, REGION);
-        let view = View { me: NodeId(1), config: Arc::new(config), recovered: Layer::Mirror, member: true };
+        let view = View {
+            me: NodeId(1),
+            config: Arc::new(config),
+            recovered: Layer::Mirror,
+            member: true,
+        };
         let net = SimNet::new(1);
         Arc::new(Stub {
             view: watch::Sender::new(Arc::new(view)),
@@ -45,7 +52,12 @@ impl Stub {
             let mut config = (*v.config).clone();
             config.epoch = config.epoch.next();
             change(&mut config);
-            *v = Arc::new(View { me: NodeId(1), config: Arc::new(config), recovered: Layer::Mirror, member });
+            *v = Arc::new(View {
+                me: NodeId(1),
+                config: Arc::new(config),
+                recovered: Layer::Mirror,
+                member,
+            });
         });
     }
 }
@@ -58,7 +70,11 @@ impl Cluster for Stub {
         self.view.subscribe()
     }
     fn lease_until(&self) -> Instant {
-        if *self.lease.lock() { Instant(u64::MAX) } else { Instant(0) }
+        if *self.lease.lock() {
+            Instant(u64::MAX)
+        } else {
+            Instant(0)
+        }
     }
     fn now(&self) -> Instant {
         self.clock.now()
@@ -74,7 +90,16 @@ impl Cluster for Stub {
     }
 }
 
-fn alone(options: Options) -> (Arc<Stub>, FakeStore, Arc<FakeMirrors>, Arc<Sld>, PulsarDisk, Arc<Told>) {
+fn alone(
+    options: Options,
+) -> (
+    Arc<Stub>,
+    FakeStore,
+    Arc<FakeMirrors>,
+    Arc<Sld>,
+    PulsarDisk,
+    Arc<Told>,
+) {
     let (cluster, store, mirrors, sld, disk) = untold(options);
     let told = Arc::new(Told::default());
     disk.set_upcalls(told.clone());
@@ -92,7 +117,9 @@ fn untold(options: Options) -> (Arc<Stub>, FakeStore, Arc<FakeMirrors>, Arc<Sld>
 }
 
 async fn soon<T>(f: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(30), f).await.expect("in time")
+    tokio::time::timeout(Duration::from_secs(30), f)
+        .await
+        .expect("in time")
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,19 +129,32 @@ async fn impossible_writes_fail_at_once() {
     disk.flush(&[FlushTarget::All]).await.unwrap();
     store.refuse(true);
     change(&disk, a, 11).await;
-    assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(a))])).await, Err(DiskError::Lost));
-    assert_eq!((*told.resets.lock(), told.lost.lock().clone()), (0, vec![inode(a)]));
+    assert_eq!(
+        soon(disk.flush(&[FlushTarget::Object(inode(a))])).await,
+        Err(DiskError::Lost)
+    );
+    assert_eq!(
+        (*told.resets.lock(), told.lost.lock().clone()),
+        (0, vec![inode(a)])
+    );
     assert!(!disk.has_loss(inode(a)), "a loss is reported only once");
     change(&disk, b, 12).await;
-    // The data is written behind, and no call waits for it. So the loss is reported to the next flush.
+    // The data is written behind, and no call waits for it. So the loss is reported to the next
+    // flush.
     while told.lost.lock().len() < 2 {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(disk.has_loss(inode(b)));
-    assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(b))])).await, Err(DiskError::Lost));
+    assert_eq!(
+        soon(disk.flush(&[FlushTarget::Object(inode(b))])).await,
+        Err(DiskError::Lost)
+    );
     store.refuse(false);
     change(&disk, a, 13).await;
-    assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(a))])).await, Ok(()));
+    assert_eq!(
+        soon(disk.flush(&[FlushTarget::Object(inode(a))])).await,
+        Ok(())
+    );
     assert_eq!(number(&store.peek(a).unwrap().0), 13);
     sld.check_invariants();
 }
@@ -151,12 +191,21 @@ async fn cut_off_nodes_drop_their_cache() {
     change(&disk, a, 11).await;
     let old = disk.acquire(&[(inode(b), Mode::Exclusive)]).await.unwrap();
     // A collector holds this token throughout, and must not keep the node from working again.
-    let _task = disk.acquire(&[(ObjectId::Task(1, 1), Mode::Shared)]).await.unwrap();
+    let _task = disk
+        .acquire(&[(ObjectId::Task(1, 1), Mode::Shared)])
+        .await
+        .unwrap();
     // The lease has expired. Nothing is served, although everything is still there.
     *cluster.lease.lock() = false;
     let report = disk.for_purpose(crate::Purpose::LastKnown).unwrap();
-    let tokens = soon(report.acquire(&[(inode(a), Mode::Shared)])).await.unwrap();
-    assert_eq!(number(&soon(report.read(inode(a), a)).await.unwrap()), 11, "only a report gets the old contents");
+    let tokens = soon(report.acquire(&[(inode(a), Mode::Shared)]))
+        .await
+        .unwrap();
+    assert_eq!(
+        number(&soon(report.read(inode(a), a)).await.unwrap()),
+        11,
+        "only a report gets the old contents"
+    );
     assert_eq!(report.try_alloc(Use::Meta, None, 1), None);
     drop(tokens);
     assert!(disk.try_acquire(&[(inode(a), Mode::Shared)]).is_none());
@@ -172,7 +221,10 @@ async fn cut_off_nodes_drop_their_cache() {
     let durable = store.peek(a).map(|(d, _)| number(&d)).unwrap();
     cluster.show(|c| c.nodes.get_mut(&NodeId(1)).unwrap().up = false, false);
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!((*told.resets.lock(), told.lost.lock().clone()), (1, vec![inode(a)]));
+    assert_eq!(
+        (*told.resets.lock(), told.lost.lock().clone()),
+        (1, vec![inode(a)])
+    );
     assert_eq!(disk.status().tokens, 0);
     // The cluster readmits the node as a new incarnation.
     store.revive(&mirrors);
@@ -183,19 +235,38 @@ async fn cut_off_nodes_drop_their_cache() {
     cluster.show(up, true);
     *cluster.lease.lock() = true;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert!(!waiting.is_finished(), "an operation from before is still running");
-    assert_eq!(disk.commit(one(write(inode(b), b, 22, vec![]))), Err(DiskError::Lost));
+    assert!(
+        !waiting.is_finished(),
+        "an operation from before is still running"
+    );
+    assert_eq!(
+        disk.commit(one(write(inode(b), b, 22, vec![]))),
+        Err(DiskError::Lost)
+    );
     drop(old);
     assert_eq!(soon(waiting).await.unwrap(), durable);
-    assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Err(DiskError::Lost));
+    assert_eq!(
+        disk.flush(&[FlushTarget::Object(inode(a))]).await,
+        Err(DiskError::Lost)
+    );
     assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Ok(()));
     assert!(!disk.has_loss(inode(a)), "a loss is reported only once");
-    assert_eq!(disk.flush(&[FlushTarget::Object(inode(b))]).await, Ok(()), "the object had no dirty blocks");
+    assert_eq!(
+        disk.flush(&[FlushTarget::Object(inode(b))]).await,
+        Ok(()),
+        "the object had no dirty blocks"
+    );
     assert_eq!(soon(read(&disk, b)).await, 2);
     soon(change(&disk, b, 23)).await;
     disk.flush(&[FlushTarget::Object(inode(b))]).await.unwrap();
     assert_eq!(number(&store.peek(b).unwrap().0), 23);
-    assert!(cluster.finished.lock().iter().any(|(e, l)| (*e, *l) == (Epoch(3), Layer::Sld)));
+    assert!(
+        cluster
+            .finished
+            .lock()
+            .iter()
+            .any(|(e, l)| (*e, *l) == (Epoch(3), Layer::Sld))
+    );
     sld.check_invariants();
     disk.check_invariants();
 }
@@ -231,14 +302,24 @@ impl Upcalls for Asks {
 #[tokio::test(start_paused = true)]
 async fn losses_are_reported_before_flushes() {
     let (cluster, store, _mirrors, _sld, disk) = untold(Options::default());
-    let asks = Arc::new(Asks { disk: disk.clone(), answered: Mutex::default() });
+    let asks = Arc::new(Asks {
+        disk: disk.clone(),
+        answered: Mutex::default(),
+    });
     disk.set_upcalls(asks.clone());
     let a = create(&disk, 1).await;
     disk.flush(&[FlushTarget::All]).await.unwrap();
     store.refuse(true);
     change(&disk, a, 2).await;
-    assert_eq!(soon(disk.flush(&[FlushTarget::Object(inode(a))])).await, Err(DiskError::Lost));
-    assert_eq!(*asks.answered.lock(), [false], "a write that can never be done");
+    assert_eq!(
+        soon(disk.flush(&[FlushTarget::Object(inode(a))])).await,
+        Err(DiskError::Lost)
+    );
+    assert_eq!(
+        *asks.answered.lock(),
+        [false],
+        "a write that can never be done"
+    );
     store.refuse(false);
     change(&disk, a, 3).await;
     store.kill(NodeId(1));
@@ -265,7 +346,11 @@ async fn flushes_of_cut_off_nodes_report_loss() {
     assert!(!flush.is_finished());
     cluster.show(|c| c.nodes.get_mut(&NodeId(1)).unwrap().up = false, false);
     assert_eq!(soon(flush).await.unwrap(), Err(DiskError::Lost));
-    assert_eq!(disk.flush(&[FlushTarget::Object(inode(a))]).await, Ok(()), "reported once");
+    assert_eq!(
+        disk.flush(&[FlushTarget::Object(inode(a))]).await,
+        Ok(()),
+        "reported once"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -280,16 +365,25 @@ async fn dropping_the_node_stops_everything() {
     tokio::time::sleep(Duration::from_millis(10)).await;
     drop(sld);
     assert_eq!(soon(waiting).await.unwrap(), Err(DiskError::Shutdown));
-    assert_eq!(disk.flush(&[FlushTarget::All]).await, Err(DiskError::Shutdown));
+    assert_eq!(
+        disk.flush(&[FlushTarget::All]).await,
+        Err(DiskError::Shutdown)
+    );
     assert_eq!(disk.commit(Operation::new()), Err(DiskError::Shutdown));
-    assert_eq!(disk.alloc(Use::Meta, None, 1).await, Err(DiskError::Shutdown));
+    assert_eq!(
+        disk.alloc(Use::Meta, None, 1).await,
+        Err(DiskError::Shutdown)
+    );
     drop(held);
 }
 
 #[tokio::test(start_paused = true)]
 async fn dirty_blocks_are_bounded() {
     let limit = 1 << 20;
-    let (_cluster, store, _mirrors, _sld, disk, _) = alone(Options { dirty_bytes: limit, ..Options::default() });
+    let (_cluster, store, _mirrors, _sld, disk, _) = alone(Options {
+        dirty_bytes: limit,
+        ..Options::default()
+    });
     let a = create(&disk, 1).await;
     for i in 0..40u64 {
         soon(disk.admit()).await.unwrap();
@@ -298,11 +392,18 @@ async fn dirty_blocks_are_bounded() {
         let mut op = Operation::new();
         for k in 0..e.len {
             let b = BlockNo::new(e.start.mirror, e.start.index + k);
-            op.push(Write { class: WriteClass::FreshData, ..write(inode(a), b, i, vec![]) });
+            op.push(Write {
+                class: WriteClass::FreshData,
+                ..write(inode(a), b, i, vec![])
+            });
         }
         op.push(write(inode(a), a, 100 + i, vec![After::DataOf(inode(a))]));
         disk.commit(op).unwrap();
-        assert!(disk.status().dirty_bytes as usize <= limit + 65 * 4096, "{:?}", disk.status());
+        assert!(
+            disk.status().dirty_bytes as usize <= limit + 65 * 4096,
+            "{:?}",
+            disk.status()
+        );
     }
     // Write-behind writes everything, even without a flush.
     tokio::time::sleep(Duration::from_secs(6)).await;
@@ -319,7 +420,13 @@ async fn a_shutdown_leaves_nothing_behind() {
     assert!(region > 0);
     w.n(1).sld.shutdown().await.unwrap();
     assert_eq!(number(&w.store.peek(a).unwrap().0), 1);
-    assert_eq!(w.disk(1).acquire(&[(inode(a), Mode::Shared)]).await.map(drop), Err(DiskError::Shutdown));
+    assert_eq!(
+        w.disk(1)
+            .acquire(&[(inode(a), Mode::Shared)])
+            .await
+            .map(drop),
+        Err(DiskError::Shutdown)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -328,19 +435,26 @@ async fn one_fetch_serves_many_readers() {
     let disk = w.disk(1);
     let a = create(&disk, 1).await;
     let e = disk.alloc(Use::Data, Some(a), 32).await.unwrap();
-    let blocks: Vec<BlockNo> = (0..e.len).map(|k| BlockNo::new(e.start.mirror, e.start.index + k)).collect();
+    let blocks: Vec<BlockNo> = (0..e.len)
+        .map(|k| BlockNo::new(e.start.mirror, e.start.index + k))
+        .collect();
     {
         let _t = disk.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
         let mut op = Operation::new();
         for (i, b) in blocks.iter().enumerate() {
-            op.push(Write { class: WriteClass::FreshData, ..write(inode(a), *b, i as u64, vec![]) });
+            op.push(Write {
+                class: WriteClass::FreshData,
+                ..write(inode(a), *b, i as u64, vec![])
+            });
         }
         disk.commit(op).unwrap();
     }
     let other = w.disk(2);
     let _t = other.acquire(&[(inode(a), Mode::Shared)]).await.unwrap();
     let before = w.store.reads();
-    other.read_ahead(&Vec::from_iter(blocks[..16].iter().map(|block| (inode(a), *block))));
+    other.read_ahead(&Vec::from_iter(
+        blocks[..16].iter().map(|block| (inode(a), *block)),
+    ));
     let tasks: Vec<_> = (0..8)
         .map(|_| {
             let (other, blocks) = (other.clone(), blocks.clone());
@@ -353,8 +467,13 @@ async fn one_fetch_serves_many_readers() {
     }
     assert_eq!(w.store.reads() - before, 32, "each block once");
     assert_eq!(
-        other.read(inode(a), BlockNo::new(cluster::MirrorId(99), 1)).await,
-        Err(DiskError::NoSuchBlock(BlockNo::new(cluster::MirrorId(99), 1)))
+        other
+            .read(inode(a), BlockNo::new(cluster::MirrorId(99), 1))
+            .await,
+        Err(DiskError::NoSuchBlock(BlockNo::new(
+            cluster::MirrorId(99),
+            1
+        )))
     );
 }
 
@@ -382,18 +501,24 @@ async fn exclusive_holders_know_of_other_openers() {
 
 #[tokio::test(start_paused = true)]
 async fn regions_move_while_their_blocks_are_held() {
-    // There are only two regions, of 64 blocks each. Two nodes that both allocate must take regions from each other.
+    // There are only two regions, of 64 blocks each. Two nodes that both allocate must take regions
+    // from each other.
     let w = World::new(2, 64, 8).await;
     let (one_, two) = (w.disk(1), w.disk(2));
     let dir = create(&one_, 1).await;
     // Node 1 is creating a file, and holds its directory.
-    let t = one_.acquire(&[(inode(dir), Mode::Exclusive)]).await.unwrap();
+    let t = one_
+        .acquire(&[(inode(dir), Mode::Exclusive)])
+        .await
+        .unwrap();
     let new = one_.alloc(Use::Meta, Some(dir), 1).await.unwrap().start;
     // Node 2 takes all free blocks.
     let mut taken = std::collections::BTreeSet::new();
     loop {
         match soon(two.alloc(Use::Data, None, 8)).await {
-            Ok(e) => taken.extend((0..e.len).map(|k| BlockNo::new(e.start.mirror, e.start.index + k))),
+            Ok(e) => {
+                taken.extend((0..e.len).map(|k| BlockNo::new(e.start.mirror, e.start.index + k)))
+            }
             Err(e) => {
                 assert_eq!(e, DiskError::NoSpace);
                 break;
@@ -427,16 +552,21 @@ async fn broken_sessions_lose_no_token() {
             for _ in 0..30 {
                 let _t = disk.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
                 let old = number(&disk.read(inode(a), a).await.unwrap());
-                disk.commit(one(write(inode(a), a, old + 1, vec![]))).unwrap();
+                disk.commit(one(write(inode(a), a, old + 1, vec![])))
+                    .unwrap();
             }
         }));
     }
     for i in 0..60u32 {
         tokio::time::sleep(Duration::from_millis(7)).await;
-        w.net.break_session(NodeId(1 + i % 3), NodeId(1 + (i + 1) % 3));
+        w.net
+            .break_session(NodeId(1 + i % 3), NodeId(1 + (i + 1) % 3));
     }
     for t in tasks {
-        tokio::time::timeout(Duration::from_secs(600), t).await.expect("progress").unwrap();
+        tokio::time::timeout(Duration::from_secs(600), t)
+            .await
+            .expect("progress")
+            .unwrap();
     }
     assert_eq!(read(&w.disk(2), a).await, 90);
     w.check();
@@ -451,7 +581,10 @@ async fn reused_inodes_are_new_on_all_nodes() {
         assert_eq!(read(&there, a).await, 1000 + round);
         {
             let _t = here.acquire(&[(inode(a), Mode::Exclusive)]).await.unwrap();
-            let free = Write { content: Content::Free, ..write(inode(a), a, 0, vec![]) };
+            let free = Write {
+                content: Content::Free,
+                ..write(inode(a), a, 0, vec![])
+            };
             here.commit(one(free)).unwrap();
         }
         if round % 2 == 0 {
@@ -462,33 +595,64 @@ async fn reused_inodes_are_new_on_all_nodes() {
     }
     w.check();
     let object = ObjectId::Task(1, 1);
-    drop(soon(there.acquire(&[(object, Mode::Exclusive)])).await.unwrap());
-    drop(soon(here.acquire(&[(object, Mode::Exclusive)])).await.unwrap());
+    drop(
+        soon(there.acquire(&[(object, Mode::Exclusive)]))
+            .await
+            .unwrap(),
+    );
+    drop(
+        soon(here.acquire(&[(object, Mode::Exclusive)]))
+            .await
+            .unwrap(),
+    );
 }
 
-/// Otherwise a collector on another node takes the file's data for a leak, and frees it a second time.
+/// Otherwise a collector on another node takes the file's data for a leak, and frees it a second
+/// time.
 #[tokio::test(start_paused = true)]
 async fn freed_inodes_keep_tokens_while_dirty() {
     for is_written in [false, true] {
         let world = World::new(3, 2 * REGION, 1).await;
         let disk = world.disk(1);
         let own = create(&disk, 1).await;
-        let (file, data) = (inode(own), disk.alloc(Use::Data, None, 1).await.unwrap().start);
+        let (file, data) = (
+            inode(own),
+            disk.alloc(Use::Data, None, 1).await.unwrap().start,
+        );
         let tokens = disk.acquire(&[(file, Mode::Exclusive)]).await.unwrap();
         disk.commit(one(write(file, data, 2, vec![]))).unwrap();
-        disk.flush(&[if is_written { FlushTarget::All } else { FlushTarget::Block(data) }]).await.unwrap();
-        let free = |block, after| Write { content: Content::Free, ..write(file, block, 0, after) };
+        disk.flush(&[if is_written {
+            FlushTarget::All
+        } else {
+            FlushTarget::Block(data)
+        }])
+        .await
+        .unwrap();
+        let free = |block, after| Write {
+            content: Content::Free,
+            ..write(file, block, 0, after)
+        };
         disk.commit(Operation {
             revision: 0,
             is_of_service: false,
             tenanted: Vec::new(),
-            writes: vec![free(own, vec![]), free(data, vec![After::Write(crate::WriteId(0))])],
+            writes: vec![
+                free(own, vec![]),
+                free(data, vec![After::Write(crate::WriteId(0))]),
+            ],
         })
         .unwrap();
         drop(tokens);
         disk.flush(&[FlushTarget::Block(own)]).await.unwrap();
-        let _tokens = world.disk(2).acquire(&[(file, Mode::Shared)]).await.unwrap();
-        assert!(!world.store.allocated().contains(&data), "written: {is_written}");
+        let _tokens = world
+            .disk(2)
+            .acquire(&[(file, Mode::Shared)])
+            .await
+            .unwrap();
+        assert!(
+            !world.store.allocated().contains(&data),
+            "written: {is_written}"
+        );
     }
 }
 
@@ -503,7 +667,11 @@ async fn hastened_changes_start_within_a_second() {
         }
         disk.hasten();
         tokio::time::sleep(Duration::from_millis(600)).await;
-        assert_ne!(disk.status().dirty_bytes, 0, "later changes can still join the group");
+        assert_ne!(
+            disk.status().dirty_bytes,
+            0,
+            "later changes can still join the group"
+        );
         tokio::time::sleep(Duration::from_millis(400)).await;
         assert_eq!(disk.status().dirty_bytes, 0, "phase {phase}");
     }
@@ -514,10 +682,25 @@ async fn freed_inodes_follow_their_entries() {
     let (_cluster, store, _mirrors, _sld, disk, _) = alone(Options::default());
     let (dir, file) = (create(&disk, 1).await, create(&disk, 2).await);
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
-    let _tokens = disk.acquire(&[(inode(dir), Mode::Exclusive), (inode(file), Mode::Exclusive)]).await.unwrap();
-    let free = Write { content: Content::Free, ..write(inode(file), file, 0, vec![After::Write(crate::WriteId(0))]) };
-    disk.commit(Operation { writes: vec![write(inode(dir), dir, 3, vec![]), free], ..Operation::new() }).unwrap();
-    soon(disk.flush(&[FlushTarget::Object(inode(dir))])).await.unwrap();
+    let _tokens = disk
+        .acquire(&[
+            (inode(dir), Mode::Exclusive),
+            (inode(file), Mode::Exclusive),
+        ])
+        .await
+        .unwrap();
+    let free = Write {
+        content: Content::Free,
+        ..write(inode(file), file, 0, vec![After::Write(crate::WriteId(0))])
+    };
+    disk.commit(Operation {
+        writes: vec![write(inode(dir), dir, 3, vec![]), free],
+        ..Operation::new()
+    })
+    .unwrap();
+    soon(disk.flush(&[FlushTarget::Object(inode(dir))]))
+        .await
+        .unwrap();
     assert!(!store.allocated().contains(&file));
     disk.check_invariants();
 }
@@ -525,12 +708,23 @@ async fn freed_inodes_follow_their_entries() {
 #[tokio::test(start_paused = true)]
 async fn expendable_changes_are_no_loss() {
     let (cluster, _store, _mirrors, _sld, disk, told) = alone(Options::default());
-    let [read, written, both] = [create(&disk, 1).await, create(&disk, 2).await, create(&disk, 3).await];
+    let [read, written, both] = [
+        create(&disk, 1).await,
+        create(&disk, 2).await,
+        create(&disk, 3).await,
+    ];
     soon(disk.flush(&[FlushTarget::All])).await.unwrap();
     change(&disk, written, 4).await;
     for block in [read, written, both] {
-        let _tokens = disk.acquire(&[(inode(block), Mode::Exclusive)]).await.unwrap();
-        disk.commit(one(Write { class: WriteClass::Expendable, ..write(inode(block), block, 5, vec![]) })).unwrap();
+        let _tokens = disk
+            .acquire(&[(inode(block), Mode::Exclusive)])
+            .await
+            .unwrap();
+        disk.commit(one(Write {
+            class: WriteClass::Expendable,
+            ..write(inode(block), block, 5, vec![])
+        }))
+        .unwrap();
     }
     change(&disk, both, 6).await;
     let mut lost = vec![inode(written), inode(both)];

@@ -1,12 +1,13 @@
-//! Masters, holders, links and allocators of several nodes. Messages overtake each other between different pairs of
-//! nodes, and sessions break. Nodes die, are cut off and come back, and some nodes skip epochs.
+//! Masters, holders, links and allocators of several nodes. Messages overtake each other between
+//! different pairs of nodes, and sessions break. Nodes die, are cut off and come back, and some
+//! nodes skip epochs.
 //!
 //! The test checks this at every step:
 //! - If one node holds an object exclusively, no other node holds it.
 //! - An operation reads under its token what the last operation on any node wrote.
 //! - A node wakes a sleeping block only if the disks still have its contents.
-//! - A node that holds an object exclusively knows whether another node has it open. This includes nodes that were cut
-//!   off and are back.
+//! - A node that holds an object exclusively knows whether another node has it open. This includes
+//!   nodes that were cut off and are back.
 //!
 //! At the end, every operation that waited was served.
 
@@ -17,7 +18,9 @@ use crate::tokens::{Step, Tokens};
 use crate::{Extent, Mode, ObjectId, Use};
 use cluster::config::Level;
 use cluster::testing::{Rng, test_config};
-use cluster::{BlockNo, Config, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId, VecMap, View};
+use cluster::{
+    BlockNo, Config, Epoch, Incarnation, Instant, Layer, MirrorId, NodeId, VecMap, View,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -63,7 +66,8 @@ struct Node {
     /// Time slices whose timers have not fired yet.
     time_slices: Vec<(ObjectId, Instant)>,
     loads: Vec<(RegionId, u64, Option<Vec<u64>>)>,
-    /// Whether the node was declared dead. Then nothing that it holds counts, and nothing that it writes becomes durable.
+    /// Whether the node was declared dead. Then nothing that it holds counts, and nothing that it
+    /// writes becomes durable.
     fenced: bool,
     view: Option<View>,
 }
@@ -87,9 +91,11 @@ struct World {
     epochs: u64,
     /// Objects that nodes have open, with the generation of the node's tokens when it opened them.
     opens: BTreeMap<(NodeId, ObjectId), u64>,
-    /// Open objects that were freed, or never became durable, while their node was away. Other nodes need not respect them.
+    /// Open objects that were freed, or never became durable, while their node was away. Other
+    /// nodes need not respect them.
     gone: BTreeSet<(NodeId, ObjectId)>,
-    /// Number of times that a node used an inode exclusively which another node had open since before it was cut off.
+    /// Number of times that a node used an inode exclusively which another node had open since
+    /// before it was cut off.
     kept: u64,
     steal: bool,
 }
@@ -98,7 +104,11 @@ impl World {
     fn new(seed: u64, count: u32) -> World {
         let mut config = test_config(count, 1, REGIONS * mirror::REGION_BLOCKS);
         config.epoch = Epoch(1);
-        config.level = if seed.is_multiple_of(5) { Level::SNAPSHOTS } else { Level::OWN };
+        config.level = if seed.is_multiple_of(5) {
+            Level::SNAPSHOTS
+        } else {
+            Level::OWN
+        };
         let mut w = World {
             rng: Rng::new(seed),
             now: 1,
@@ -130,7 +140,9 @@ impl World {
     fn node(id: NodeId) -> Node {
         let mut tokens = Tokens::new(id, 3);
         // Each step of this world takes 20 ms.
-        tokens.holder.enable_time_slices(SliceTimes::default().slowed(1000));
+        tokens
+            .holder
+            .enable_time_slices(SliceTimes::default().slowed(1000));
         Node {
             tokens,
             time_slices: Vec::new(),
@@ -157,7 +169,9 @@ impl World {
 
     fn step(&mut self, id: NodeId, f: impl FnOnce(&mut Tokens, Instant, &mut Step)) {
         let now = self.now();
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let mut step = Step::default();
         f(&mut node.tokens, now, &mut step);
         if step.reset {
@@ -166,7 +180,8 @@ impl World {
             node.asleep.clear();
             node.revokes.clear();
             node.loads.clear();
-            // Operations that were admitted to something end on their own. Those that wait must ask again (here they give up).
+            // Operations that were admitted to something end on their own. Those that wait must ask
+            // again (here they give up).
             for op in &mut node.ops {
                 op.waiter = None;
             }
@@ -179,21 +194,33 @@ impl World {
                 }
                 match event {
                     Event::Admitted(waiter) => {
-                        let op = node.ops.iter_mut().find(|o| o.waiter == Some(waiter)).expect("the waiter of an operation");
+                        let op = node
+                            .ops
+                            .iter_mut()
+                            .find(|o| o.waiter == Some(waiter))
+                            .expect("the waiter of an operation");
                         op.waiter = None;
                         op.held += 1;
                         self.served += 1;
                     }
-                    Event::Revoke { object, generation, .. } => {
+                    Event::Revoke {
+                        object, generation, ..
+                    } => {
                         if let ObjectId::Region(m, r) = object {
                             node.allocator.close((MirrorId(m), r));
                         }
                         node.revokes.push((object, generation));
                     }
                     Event::Unknown { object, seq, keep } => {
-                        let ObjectId::Inode(p) = object else { unreachable!() };
-                        if node.allocator.asked(BlockNo::unpack(p), Question::Revoke { seq, keep }) {
-                            node.tokens.with(now, &mut step, |h, out| h.answer(object, seq, keep, out));
+                        let ObjectId::Inode(p) = object else {
+                            unreachable!()
+                        };
+                        if node
+                            .allocator
+                            .asked(BlockNo::unpack(p), Question::Revoke { seq, keep })
+                        {
+                            node.tokens
+                                .with(now, &mut step, |h, out| h.answer(object, seq, keep, out));
                         }
                     }
                     Event::Forgotten { object } => {
@@ -204,9 +231,12 @@ impl World {
                     Event::Carried { .. } => unreachable!("this world has no blocks"),
                     Event::TimeSlice { object, until } => node.time_slices.push((object, until)),
                     Event::Asking { object } => {
-                        let ObjectId::Inode(p) = object else { unreachable!() };
+                        let ObjectId::Inode(p) = object else {
+                            unreachable!()
+                        };
                         if node.allocator.asked(BlockNo::unpack(p), Question::Local) {
-                            node.tokens.with(now, &mut step, |h, out| h.consent(object, out));
+                            node.tokens
+                                .with(now, &mut step, |h, out| h.consent(object, out));
                         }
                     }
                     Event::Known { object } => {
@@ -214,17 +244,26 @@ impl World {
                             node.allocator.known(BlockNo::unpack(p));
                         }
                     }
-                    Event::Leased { region: ObjectId::Region(m, r), busy } => {
+                    Event::Leased {
+                        region: ObjectId::Region(m, r),
+                        busy,
+                    } => {
                         let load = node.allocator.leased((MirrorId(m), r), Use::Meta, &busy);
                         node.loads.push(((MirrorId(m), r), load, None));
                     }
                     Event::Granted { object, missed } => {
                         let is_unchanged = |(grant, _): &(u64, u64)| {
-                            missed.as_ref().is_some_and(|m| m.since == *grant && m.changes.extents.is_empty())
+                            missed
+                                .as_ref()
+                                .is_some_and(|m| m.since == *grant && m.changes.extents.is_empty())
                         };
-                        if let (Some((_, value)), ObjectId::Inode(p)) = (node.asleep.remove(&object).filter(is_unchanged), object)
+                        if let (Some((_, value)), ObjectId::Inode(p)) =
+                            (node.asleep.remove(&object).filter(is_unchanged), object)
                         {
-                            assert!(node.fenced || self.disk.get(&BlockNo::unpack(p)) == Some(&value), "{id} wakes {object:?}");
+                            assert!(
+                                node.fenced || self.disk.get(&BlockNo::unpack(p)) == Some(&value),
+                                "{id} wakes {object:?}"
+                            );
                             self.woken += 1;
                         }
                     }
@@ -248,14 +287,20 @@ impl World {
     /// Lets operations that were admitted to one object ask for the next.
     fn next_wants(&mut self, id: NodeId) {
         loop {
-            let Some(node) = self.nodes.get_mut(&id) else { return };
+            let Some(node) = self.nodes.get_mut(&id) else {
+                return;
+            };
             let generation = node.tokens.holder.generation();
-            let next = node.ops.iter().position(|o| o.waiter.is_none() && o.held < o.wants.len() && o.generation == generation);
+            let next = node.ops.iter().position(|o| {
+                o.waiter.is_none() && o.held < o.wants.len() && o.generation == generation
+            });
             let Some(i) = next else { return };
             let (object, mode) = node.ops[i].wants[node.ops[i].held];
             let now = Instant(self.now * 20_000_000);
             let mut step = Step::default();
-            let waiter = node.tokens.with(now, &mut step, |h, out| h.wait(object, mode, out));
+            let waiter = node
+                .tokens
+                .with(now, &mut step, |h, out| h.wait(object, mode, out));
             node.ops[i].waiter = Some(waiter);
             self.step(id, |_, _, s| *s = step);
         }
@@ -283,8 +328,12 @@ impl World {
     /// Makes a node's write to a block durable.
     fn durable(&mut self, id: NodeId, b: BlockNo) {
         let mut o = Outcome::default();
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(value) = node.dirty.remove(&b) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let Some(value) = node.dirty.remove(&b) else {
+            return;
+        };
         if let Some(v) = value {
             self.disk.insert(b, v);
             node.allocator.durable(b, &mut o);
@@ -292,18 +341,23 @@ impl World {
         }
     }
 
-    /// Frees a block durably, in the order of the shell: the token of a freed inode goes before its block can be allocated again.
+    /// Frees a block durably, in the order of the shell: the token of a freed inode goes before its
+    /// block can be allocated again.
     fn durable_free(&mut self, id: NodeId, b: BlockNo) {
         let now = self.now();
         let mut o = Outcome::default();
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         if node.dirty.get(&b) != Some(&None) {
             return;
         }
         node.dirty.remove(&b);
         self.disk.remove(&b);
         let mut step = Step::default();
-        let token = node.tokens.with(now, &mut step, |h, out| h.forget(inode(b), out));
+        let token = node
+            .tokens
+            .with(now, &mut step, |h, out| h.forget(inode(b), out));
         node.allocator.durable(b, &mut o);
         node.allocator.freed(b, token, &mut o);
         self.step(id, |_, _, s| *s = step);
@@ -335,7 +389,13 @@ impl World {
                 let region = ObjectId::Region(1, self.rng.below(u64::from(REGIONS)) as u32);
                 let (steal, give_up) = (self.steal && self.rng.percent(50), self.rng.percent(10));
                 return self.step(id, |t, now, step| {
-                    t.with(now, step, |h, out| if give_up { h.give_up(region, out) } else { h.lease(region, steal, out) });
+                    t.with(now, step, |h, out| {
+                        if give_up {
+                            h.give_up(region, out)
+                        } else {
+                            h.lease(region, steal, out)
+                        }
+                    });
                 });
             }
             _ => {}
@@ -343,13 +403,37 @@ impl World {
         let mut wants = BTreeMap::new();
         for _ in 0..self.rng.range(1..4) {
             // Any block may be picked, even one that is not an inode, or no longer is.
-            let b = block(self.rng.below(u64::from(REGIONS)) as u32, self.rng.below(u64::from(BLOCKS)) as u32);
-            let object = if self.rng.percent(5) { ObjectId::Rename(1) } else { inode(b) };
-            wants.insert(object, if self.rng.percent(50) { Mode::Shared } else { Mode::Exclusive });
+            let b = block(
+                self.rng.below(u64::from(REGIONS)) as u32,
+                self.rng.below(u64::from(BLOCKS)) as u32,
+            );
+            let object = if self.rng.percent(5) {
+                ObjectId::Rename(1)
+            } else {
+                inode(b)
+            };
+            wants.insert(
+                object,
+                if self.rng.percent(50) {
+                    Mode::Shared
+                } else {
+                    Mode::Exclusive
+                },
+            );
         }
-        let kind = if self.rng.percent(15) { Kind::Free } else { Kind::Use };
+        let kind = if self.rng.percent(15) {
+            Kind::Free
+        } else {
+            Kind::Use
+        };
         let generation = self.nodes[&id].tokens.holder.generation();
-        let op = Op { kind, wants: wants.into_iter().collect(), held: 0, generation, waiter: None };
+        let op = Op {
+            kind,
+            wants: wants.into_iter().collect(),
+            held: 0,
+            generation,
+            waiter: None,
+        };
         self.trace(|| format!("{id} begins {op:?}"));
         self.nodes.get_mut(&id).unwrap().ops.push(op);
         self.next_wants(id);
@@ -361,7 +445,10 @@ impl World {
         if let Some(e) = node.allocator.alloc(Use::Meta, None, 1) {
             let b = e.start;
             self.trace(|| format!("{id} allocates {b} {:?}", inode(b)));
-            assert!(!self.truth.contains_key(&b), "{b} is in use, but was allocated on {id}");
+            assert!(
+                !self.truth.contains_key(&b),
+                "{b} is in use, but was allocated on {id}"
+            );
             for _ in 0..self.rng.below(12) {
                 self.deliver();
             }
@@ -376,9 +463,17 @@ impl World {
             }
             node.allocator.adopted(b, &mut o);
             let generation = node.tokens.holder.generation();
-            let op = Op { kind: Kind::Use, wants: vec![(inode(b), Mode::Exclusive)], held: 1, generation, waiter: None };
+            let op = Op {
+                kind: Kind::Use,
+                wants: vec![(inode(b), Mode::Exclusive)],
+                held: 1,
+                generation,
+                waiter: None,
+            };
             node.ops.push(op);
-            self.step(id, |t, now, step| t.with(now, step, |h, out| h.adopt(inode(b), out)));
+            self.step(id, |t, now, step| {
+                t.with(now, step, |h, out| h.adopt(inode(b), out))
+            });
             self.outcome(id, o);
             self.write(id, b);
             self.created += 1;
@@ -390,7 +485,9 @@ impl World {
         let mut o = Outcome::default();
         let node = self.nodes.get_mut(&id).unwrap();
         node.tokens.holder.writes(inode(b), true);
-        node.tokens.holder.writes_blocks(inode(b), Extent { start: b, len: 1 }, false);
+        node.tokens
+            .holder
+            .writes_blocks(inode(b), Extent { start: b, len: 1 }, false);
         node.dirty.insert(b, Some(self.values));
         node.allocator.wrote(b, &mut o);
         self.truth.insert(b, self.values);
@@ -404,9 +501,14 @@ impl World {
         let node = self.nodes.get_mut(&id).unwrap();
         let generation = node.tokens.holder.generation();
         let ready: Vec<usize> = (0..node.ops.len())
-            .filter(|i| node.ops[*i].held == node.ops[*i].wants.len() || node.ops[*i].generation != generation)
+            .filter(|i| {
+                node.ops[*i].held == node.ops[*i].wants.len()
+                    || node.ops[*i].generation != generation
+            })
             .collect();
-        let Some(i) = self.rng.pick(&ready).copied() else { return };
+        let Some(i) = self.rng.pick(&ready).copied() else {
+            return;
+        };
         let op = node.ops.remove(i);
         let valid = op.generation == generation && !node.fenced;
         if valid {
@@ -414,24 +516,48 @@ impl World {
                 let ObjectId::Inode(p) = object else { continue };
                 let b = BlockNo::unpack(*p);
                 let node = &self.nodes[&id];
-                let seen = node.dirty.get(&b).copied().unwrap_or_else(|| self.disk.get(&b).copied());
-                assert_eq!(seen, self.truth.get(&b).copied(), "{id} reads {b} under its token ({mode:?})");
+                let seen = node
+                    .dirty
+                    .get(&b)
+                    .copied()
+                    .unwrap_or_else(|| self.disk.get(&b).copied());
+                assert_eq!(
+                    seen,
+                    self.truth.get(&b).copied(),
+                    "{id} reads {b} under its token ({mode:?})"
+                );
                 if let (Some(_), Mode::Exclusive) = (seen, mode) {
                     let told = node.tokens.holder.open_elsewhere(*object);
-                    let elsewhere: Vec<_> = self.opens.iter().filter(|((n, o), _)| *n != id && o == object).collect();
-                    let before = |n: NodeId, opened: u64| opened < self.nodes[&n].tokens.holder.generation();
-                    self.kept += u64::from(elsewhere.iter().any(|((n, o), g)| self.counts(*n, *o) && before(*n, **g)));
+                    let elsewhere: Vec<_> = self
+                        .opens
+                        .iter()
+                        .filter(|((n, o), _)| *n != id && o == object)
+                        .collect();
+                    let before =
+                        |n: NodeId, opened: u64| opened < self.nodes[&n].tokens.holder.generation();
+                    self.kept += u64::from(
+                        elsewhere
+                            .iter()
+                            .any(|((n, o), g)| self.counts(*n, *o) && before(*n, **g)),
+                    );
                     match op.kind {
                         Kind::Use => self.write(id, b),
                         Kind::Free if told == Some(false) => {
                             let open: Vec<_> = elsewhere.into_iter().map(|(who, _)| *who).collect();
-                            assert!(open.iter().all(|(n, o)| !self.counts(*n, *o)), "{id} frees {b}, which is open: {open:?}");
+                            assert!(
+                                open.iter().all(|(n, o)| !self.counts(*n, *o)),
+                                "{id} frees {b}, which is open: {open:?}"
+                            );
                             self.gone.extend(open);
                             self.freed += 1;
                             self.truth.remove(&b);
                             self.close(id, *object);
                             let node = self.nodes.get_mut(&id).unwrap();
-                            node.tokens.holder.writes_blocks(*object, Extent { start: b, len: 1 }, true);
+                            node.tokens.holder.writes_blocks(
+                                *object,
+                                Extent { start: b, len: 1 },
+                                true,
+                            );
                             node.dirty.insert(b, None);
                         }
                         Kind::Free => {}
@@ -453,7 +579,8 @@ impl World {
     /// Opens an inode whose token is held.
     fn open(&mut self, id: NodeId, object: ObjectId) {
         let generation = self.nodes[&id].tokens.holder.generation();
-        // The older of two handles counts. The object that the node had open may have been another inode in the same block.
+        // The older of two handles counts. The object that the node had open may have been another
+        // inode in the same block.
         if self.gone.remove(&(id, object)) {
             self.opens.remove(&(id, object));
         }
@@ -461,14 +588,18 @@ impl World {
             return;
         }
         self.opens.insert((id, object), generation);
-        self.step(id, |t, now, s| t.with(now, s, |h, out| h.set_open(object, true, out)));
+        self.step(id, |t, now, s| {
+            t.with(now, s, |h, out| h.set_open(object, true, out))
+        });
     }
 
     /// Closes an inode. This needs no token, and works even if the node is not a member.
     fn close(&mut self, id: NodeId, object: ObjectId) {
         self.opens.remove(&(id, object));
         self.gone.remove(&(id, object));
-        self.step(id, |t, now, s| t.with(now, s, |h, out| h.set_open(object, false, out)));
+        self.step(id, |t, now, s| {
+            t.with(now, s, |h, out| h.set_open(object, false, out))
+        });
     }
 
     fn close_one(&mut self) {
@@ -490,7 +621,9 @@ impl World {
         let id = *self.rng.pick(&ids).unwrap();
         let node = self.nodes.get_mut(&id).unwrap();
         if let Some((object, until)) = node.time_slices.pop() {
-            return self.step(id, |t, now, step| t.with(now, step, |h, out| h.check_time_slice(object, until, out)));
+            return self.step(id, |t, now, step| {
+                t.with(now, step, |h, out| h.check_time_slice(object, until, out))
+            });
         }
         if node.fenced || node.revokes.is_empty() {
             return;
@@ -508,17 +641,35 @@ impl World {
                 }
                 let node = self.nodes.get_mut(&id).unwrap();
                 let reserved = node.allocator.gone(region);
-                self.step(id, |t, now, step| t.with(now, step, |h, out| h.flushed(generation, object, reserved, out)));
+                self.step(id, |t, now, step| {
+                    t.with(now, step, |h, out| {
+                        h.flushed(generation, object, reserved, out)
+                    })
+                });
             }
             ObjectId::Inode(p) => {
                 self.flush_block(id, BlockNo::unpack(p));
-                let (now, mut step, node) = (self.now(), Step::default(), self.nodes.get_mut(&id).unwrap());
-                let grant = node.tokens.with(now, &mut step, |h, out| h.flushed_with(generation, object, Vec::new(), out));
+                let (now, mut step, node) = (
+                    self.now(),
+                    Step::default(),
+                    self.nodes.get_mut(&id).unwrap(),
+                );
+                let grant = node.tokens.with(now, &mut step, |h, out| {
+                    h.flushed_with(generation, object, Vec::new(), out)
+                });
                 node.asleep.remove(&object);
-                node.asleep.extend(grant.zip(self.disk.get(&BlockNo::unpack(p)).copied()).map(|block| (object, block)));
+                node.asleep.extend(
+                    grant
+                        .zip(self.disk.get(&BlockNo::unpack(p)).copied())
+                        .map(|block| (object, block)),
+                );
                 self.step(id, |_, _, s| *s = step);
             }
-            _ => self.step(id, |t, now, step| t.with(now, step, |h, out| h.flushed(generation, object, Vec::new(), out))),
+            _ => self.step(id, |t, now, step| {
+                t.with(now, step, |h, out| {
+                    h.flushed(generation, object, Vec::new(), out)
+                })
+            }),
         }
     }
 
@@ -563,9 +714,22 @@ impl World {
     }
 
     fn deliver(&mut self) -> bool {
-        let full: Vec<(NodeId, NodeId)> = self.wires.iter().filter(|(_, q)| !q.is_empty()).map(|(k, _)| *k).collect();
-        let Some((from, to)) = self.rng.pick(&full).copied() else { return false };
-        let Some(e) = self.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return false };
+        let full: Vec<(NodeId, NodeId)> = self
+            .wires
+            .iter()
+            .filter(|(_, q)| !q.is_empty())
+            .map(|(k, _)| *k)
+            .collect();
+        let Some((from, to)) = self.rng.pick(&full).copied() else {
+            return false;
+        };
+        let Some(e) = self
+            .wires
+            .get_mut(&(from, to))
+            .and_then(VecDeque::pop_front)
+        else {
+            return false;
+        };
         self.trace(|| format!("{from}->{to} {e:?}"));
         self.step(to, |t, now, step| t.receive(now, from, e, step));
         true
@@ -599,7 +763,11 @@ impl World {
             }
         } else if up.len() > 1 {
             n.up = false;
-            let lost: Vec<BlockNo> = self.nodes.get(&id).map(|n| n.dirty.keys().copied().collect()).unwrap_or_default();
+            let lost: Vec<BlockNo> = self
+                .nodes
+                .get(&id)
+                .map(|n| n.dirty.keys().copied().collect())
+                .unwrap_or_default();
             for b in lost {
                 match self.disk.get(&b) {
                     Some(v) => drop(self.truth.insert(b, *v)),
@@ -607,7 +775,12 @@ impl World {
                 }
             }
             let stored = |o: &ObjectId| matches!(o, ObjectId::Inode(p) if self.disk.contains_key(&BlockNo::unpack(*p)));
-            self.gone.extend(self.opens.keys().filter(|(n, o)| *n == id && !stored(o)).copied());
+            self.gone.extend(
+                self.opens
+                    .keys()
+                    .filter(|(n, o)| *n == id && !stored(o))
+                    .copied(),
+            );
             if self.rng.percent(50) {
                 self.opens.retain(|(n, _), _| *n != id);
                 self.gone.retain(|(n, _)| *n != id);
@@ -630,16 +803,28 @@ impl World {
     /// Shows a node the newest view.
     fn show(&mut self, id: NodeId) {
         let up = self.config.up();
-        let all = up.iter().all(|n| self.adopted.get(n) == Some(&self.config.epoch));
+        let all = up
+            .iter()
+            .all(|n| self.adopted.get(n) == Some(&self.config.epoch));
         if all {
             self.recovered = self.recovered.max(Layer::Mirror);
-            if up.iter().all(|n| self.finished.get(n) == Some(&self.config.epoch)) {
+            if up
+                .iter()
+                .all(|n| self.finished.get(n) == Some(&self.config.epoch))
+            {
                 self.recovered = Layer::Fs;
             }
         }
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let member = self.config.nodes[&id].up;
-        let view = View { me: id, config: Arc::new(self.config.clone()), recovered: self.recovered, member };
+        let view = View {
+            me: id,
+            config: Arc::new(self.config.clone()),
+            recovered: self.recovered,
+            member,
+        };
         if node.view.as_ref() == Some(&view) {
             return;
         }
@@ -650,7 +835,14 @@ impl World {
             node.dirty.clear();
         }
         self.adopted.insert(id, self.config.epoch);
-        self.trace(|| format!("{id} sees {} {:?} member {member} up {:?}", view.epoch(), view.recovered, self.config.up()));
+        self.trace(|| {
+            format!(
+                "{id} sees {} {:?} member {member} up {:?}",
+                view.epoch(),
+                view.recovered,
+                self.config.up()
+            )
+        });
         self.step(id, |t, now, step| t.view(now, &view, step));
     }
 
@@ -660,13 +852,24 @@ impl World {
             node.tokens.check_invariants();
             node.allocator.check_invariants();
             for object in node.tokens.holder.all_held() {
-                holders.entry(object).or_default().extend(node.tokens.holder.held(object).map(|m| (*id, m)));
+                holders
+                    .entry(object)
+                    .or_default()
+                    .extend(node.tokens.holder.held(object).map(|m| (*id, m)));
             }
         }
         for (object, held) in holders {
             let exclusive = held.iter().any(|(_, m)| *m == Mode::Exclusive);
-            assert!(!exclusive || held.len() == 1, "{object:?} is held by {held:?} at {}", self.now);
-            for (opener, _) in self.opens.keys().filter(|(n, o)| *o == object && self.counts(*n, *o)) {
+            assert!(
+                !exclusive || held.len() == 1,
+                "{object:?} is held by {held:?} at {}",
+                self.now
+            );
+            for (opener, _) in self
+                .opens
+                .keys()
+                .filter(|(n, o)| *o == object && self.counts(*n, *o))
+            {
                 let (holder, _) = held[0];
                 let told = || self.nodes[&holder].tokens.holder.open_elsewhere(object);
                 assert!(
@@ -729,13 +932,21 @@ impl World {
                 self.finish_load();
                 self.check();
             }
-            let busy = self.nodes.values().any(|n| !n.ops.is_empty() || !n.revokes.is_empty()) || self.recovered != Layer::Fs;
+            let busy = self
+                .nodes
+                .values()
+                .any(|n| !n.ops.is_empty() || !n.revokes.is_empty())
+                || self.recovered != Layer::Fs;
             if !busy && self.wires.values().all(VecDeque::is_empty) {
                 break;
             }
             rounds += 1;
             if rounds > 2000 {
-                let waiting: Vec<_> = self.nodes.iter().flat_map(|(id, n)| n.ops.iter().map(move |o| (id, o))).collect();
+                let waiting: Vec<_> = self
+                    .nodes
+                    .iter()
+                    .flat_map(|(id, n)| n.ops.iter().map(move |o| (id, o)))
+                    .collect();
                 panic!("no progress: {:?} {waiting:?}", self.recovered);
             }
         }
@@ -744,7 +955,10 @@ impl World {
 
 /// Returns the seeds to run. `SLD_SEEDS` sets their number, for a longer search.
 fn seeds(first: u64, count: u64) -> std::ops::Range<u64> {
-    let count = std::env::var("SLD_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(count);
+    let count = std::env::var("SLD_SEEDS")
+        .ok()
+        .and_then(|s| s.parse().ok())
+        .unwrap_or(count);
     first..first + count
 }
 
@@ -760,7 +974,10 @@ fn tokens_stay_exclusive_without_starvation() {
         freed += w.freed;
         woken += w.woken;
     }
-    assert!(served > 2500 && created > 100 && freed > 20 && woken > 10, "{served} {created} {freed} {woken}");
+    assert!(
+        served > 2500 && created > 100 && freed > 20 && woken > 10,
+        "{served} {created} {freed} {woken}"
+    );
 }
 
 #[test]
@@ -775,7 +992,10 @@ fn tokens_stay_exclusive_when_nodes_die() {
         created += w.created;
         kept += w.kept;
     }
-    assert!(served > 2500 && epochs > 100 && created > 100 && kept > 0, "{served} {epochs} {created} {kept}");
+    assert!(
+        served > 2500 && epochs > 100 && created > 100 && kept > 0,
+        "{served} {epochs} {created} {kept}"
+    );
 }
 
 impl World {
@@ -793,8 +1013,11 @@ impl World {
             }
             self.finish_revoke();
             self.check();
-            let quiet =
-                self.nodes.values().all(|n| n.revokes.is_empty() && n.time_slices.is_empty()) && self.recovered == Layer::Fs;
+            let quiet = self
+                .nodes
+                .values()
+                .all(|n| n.revokes.is_empty() && n.time_slices.is_empty())
+                && self.recovered == Layer::Fs;
             if quiet && self.wires.values().all(VecDeque::is_empty) {
                 return;
             }
@@ -805,7 +1028,13 @@ impl World {
     /// Takes a token for an operation.
     fn take(&mut self, id: NodeId, object: ObjectId, mode: Mode) {
         let generation = self.nodes[&id].tokens.holder.generation();
-        let op = Op { kind: Kind::Use, wants: vec![(object, mode)], held: 0, generation, waiter: None };
+        let op = Op {
+            kind: Kind::Use,
+            wants: vec![(object, mode)],
+            held: 0,
+            generation,
+            waiter: None,
+        };
         self.nodes.get_mut(&id).unwrap().ops.push(op);
         self.next_wants(id);
         self.quiet();
@@ -815,7 +1044,9 @@ impl World {
     fn give(&mut self, id: NodeId) {
         let op = self.nodes.get_mut(&id).unwrap().ops.remove(0);
         let (object, mode) = op.wants[0];
-        self.step(id, |t, now, step| t.with(now, step, |h, out| h.done(op.generation, object, mode, out)));
+        self.step(id, |t, now, step| {
+            t.with(now, step, |h, out| h.done(op.generation, object, mode, out))
+        });
     }
 
     /// Whether a node that unlinks an inode may free it at once.
@@ -839,8 +1070,8 @@ impl World {
     }
 }
 
-/// A node has a file open, is cut off, and comes back. Then another node wants to unlink the file. Its token is on one of
-/// three nodes:
+/// A node has a file open, is cut off, and comes back. Then another node wants to unlink the file.
+/// Its token is on one of three nodes:
 /// - the node that will unlink the file, which learned with the token that the file is not open;
 /// - a third node;
 /// - the node that was cut off, which opens the file once more.
@@ -862,7 +1093,15 @@ fn rejoined_nodes_report_their_open_files() {
             w.declare(a, false);
             w.quiet();
             // No node knows any more that the file is open, wherever the token is.
-            w.take(c, object, if case == 1 { Mode::Exclusive } else { Mode::Shared });
+            w.take(
+                c,
+                object,
+                if case == 1 {
+                    Mode::Exclusive
+                } else {
+                    Mode::Shared
+                },
+            );
             w.give(c);
             if case != 1 {
                 assert!(w.may_free(b, object), "a dead node has no open files");
@@ -879,11 +1118,18 @@ fn rejoined_nodes_report_their_open_files() {
                 w.open(a, object);
                 w.give(a);
             }
-            assert_eq!(w.may_free(b, object), case == 3, "region {region}, case {case}");
+            assert_eq!(
+                w.may_free(b, object),
+                case == 3,
+                "region {region}, case {case}"
+            );
             assert!(w.may_free(a, object), "it is not open anywhere else");
             w.close(a, object);
             w.quiet();
-            assert!(w.may_free(b, object), "closed everywhere: region {region}, case {case}");
+            assert!(
+                w.may_free(b, object),
+                "closed everywhere: region {region}, case {case}"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Tests the order of write-behind against a model that knows every operation. After any crash, the durable writes must
-//! be closed under "after".
+//! Tests the order of write-behind against a model that knows every operation. After any crash, the
+//! durable writes must be closed under "after".
 //!
-//! The model runs random operations, flushes and acknowledgements. It checks all (or many) crash states after every step.
+//! The model runs random operations, flushes and acknowledgements. It checks all (or many) crash
+//! states after every step.
 
 use crate::blocks::writeback::{FlushId, Planted, Settled, Ticket, WriteBack};
 use crate::{After, Content, FlushTarget, ObjectId, Operation, Tag, Write, WriteClass, WriteId};
@@ -57,7 +58,9 @@ fn content(i: usize) -> Bytes {
 
 impl Model {
     fn new(seed: u64, mirrors: u32, blocks: u32, planted: Planted) -> Self {
-        let free = (1..=mirrors).flat_map(|m| (0..blocks).map(move |i| BlockNo::new(MirrorId(m), i))).collect();
+        let free = (1..=mirrors)
+            .flat_map(|m| (0..blocks).map(move |i| BlockNo::new(MirrorId(m), i)))
+            .collect();
         Model {
             rng: Rng::new(seed),
             wb: WriteBack::planted(planted),
@@ -78,31 +81,53 @@ impl Model {
         let mut op = Operation::new();
         let start = self.log.len();
         let mut logged: Vec<Logged> = Vec::new();
-        let before: BTreeMap<BlockNo, usize> = self.live.iter().filter_map(|(b, (_, w))| w.last().map(|l| (*b, *l))).collect();
+        let before: BTreeMap<BlockNo, usize> = self
+            .live
+            .iter()
+            .filter_map(|(b, (_, w))| w.last().map(|l| (*b, *l)))
+            .collect();
         let mut freed: BTreeSet<BlockNo> = BTreeSet::new();
         for _ in 0..self.rng.range(1..6) {
             let n = logged.len();
             // Choose a new block, or one that is in use.
-            let (block, fresh) = if !self.free.is_empty() && (self.live.is_empty() || self.rng.percent(30)) {
-                let at = self.rng.below(self.free.len() as u64) as usize;
-                let b = self.free.swap_remove(at);
-                let object = ObjectId::Inode(self.rng.below(4));
-                self.live.insert(b, (object, Vec::new()));
-                self.pending.insert(b);
-                (b, true)
-            } else {
-                let all: Vec<BlockNo> = self.live.keys().copied().filter(|b| !freed.contains(b)).collect();
-                let Some(b) = self.rng.pick(&all).copied() else { break };
-                (b, false)
+            let (block, fresh) =
+                if !self.free.is_empty() && (self.live.is_empty() || self.rng.percent(30)) {
+                    let at = self.rng.below(self.free.len() as u64) as usize;
+                    let b = self.free.swap_remove(at);
+                    let object = ObjectId::Inode(self.rng.below(4));
+                    self.live.insert(b, (object, Vec::new()));
+                    self.pending.insert(b);
+                    (b, true)
+                } else {
+                    let all: Vec<BlockNo> = self
+                        .live
+                        .keys()
+                        .copied()
+                        .filter(|b| !freed.contains(b))
+                        .collect();
+                    let Some(b) = self.rng.pick(&all).copied() else {
+                        break;
+                    };
+                    (b, false)
+                };
+            let Some((object, writes)) = self.live.get(&block) else {
+                break;
             };
-            let Some((object, writes)) = self.live.get(&block) else { break };
             let (object, own) = (*object, writes.last().copied());
-            let own = logged.iter().rposition(|l| l.block == block).map(|i| start + i).or(own);
+            let own = logged
+                .iter()
+                .rposition(|l| l.block == block)
+                .map(|i| start + i)
+                .or(own);
             let free = !fresh && own.is_some() && self.rng.percent(25);
             let mut deps: BTreeSet<usize> = own.into_iter().collect();
             let mut after = Vec::new();
             let was_fresh = own.is_some_and(|o| {
-                let l = if o >= start { &logged[o - start] } else { &self.log[o] };
+                let l = if o >= start {
+                    &logged[o - start]
+                } else {
+                    &self.log[o]
+                };
                 l.data
             });
             let class = if fresh && self.rng.percent(50) {
@@ -127,7 +152,10 @@ impl Model {
                             }
                             after.push(After::DataOf(o));
                             let all = self.log.iter().chain(logged.iter()).enumerate();
-                            deps.extend(all.filter(|(_, l)| l.data && l.object == o && !l.free).map(|(i, _)| i));
+                            deps.extend(
+                                all.filter(|(_, l)| l.data && l.object == o && !l.free)
+                                    .map(|(i, _)| i),
+                            );
                         }
                         _ => {
                             let keys: Vec<BlockNo> = before.keys().copied().collect();
@@ -144,7 +172,11 @@ impl Model {
                 block,
                 len: 1,
                 object,
-                content: if free { Content::Free } else { Content::Data(content(start + n)) },
+                content: if free {
+                    Content::Free
+                } else {
+                    Content::Data(content(start + n))
+                },
                 tag: Tag::default(),
                 class,
                 after,
@@ -153,7 +185,14 @@ impl Model {
                 freed.insert(block);
             }
             // The check handles cancelled writes, and data of earlier allocations of a block.
-            logged.push(Logged { block, object, free, data, deps, cancelled: None });
+            logged.push(Logged {
+                block,
+                object,
+                free,
+                data,
+                deps,
+                cancelled: None,
+            });
         }
         for (i, l) in logged.into_iter().enumerate() {
             if let Some((_, w)) = self.live.get_mut(&l.block) {
@@ -188,8 +227,16 @@ impl Model {
 
     fn settled(&mut self, s: Settled) {
         for (b, _, _, data) in &s.clean {
-            let newest = self.log.iter().rposition(|l| l.block == *b && l.cancelled.is_none()).unwrap();
-            assert_eq!(*data, content(newest), "{b}: what goes to the cache is the newest");
+            let newest = self
+                .log
+                .iter()
+                .rposition(|l| l.block == *b && l.cancelled.is_none())
+                .unwrap();
+            assert_eq!(
+                *data,
+                content(newest),
+                "{b}: what goes to the cache is the newest"
+            );
         }
         for b in s.durable {
             self.pending.remove(&b);
@@ -205,27 +252,52 @@ impl Model {
             let least = self.state(|g, acked| acked || g.acked);
             for w in writes {
                 let l = &self.log[w];
-                assert!(l.cancelled.is_some() || least.get(&l.block).is_some_and(|k| *k >= w), "flushed, not durable: {w} {l:?}");
+                assert!(
+                    l.cancelled.is_some() || least.get(&l.block).is_some_and(|k| *k >= w),
+                    "flushed, not durable: {w} {l:?}"
+                );
             }
         }
     }
 
     fn pump(&mut self) {
         let overtakes = self.rng.percent(30);
-        for s in if overtakes { self.wb.overtake() } else { self.wb.pump() } {
+        for s in if overtakes {
+            self.wb.overtake()
+        } else {
+            self.wb.pump()
+        } {
             let writes = s.group.writes.iter().map(|w| match &w.data {
                 Some(d) => u64::from_le_bytes(d[..8].try_into().unwrap()) as usize,
-                None => self.log.iter().rposition(|l| l.block == w.block && l.free && l.cancelled.is_none()).unwrap(),
+                None => self
+                    .log
+                    .iter()
+                    .rposition(|l| l.block == w.block && l.free && l.cancelled.is_none())
+                    .unwrap(),
             });
-            let group = Group { ticket: s.ticket, fresh: s.group.fresh_data, writes: writes.collect(), acked: false };
+            let group = Group {
+                ticket: s.ticket,
+                fresh: s.group.fresh_data,
+                writes: writes.collect(),
+                acked: false,
+            };
             self.groups.get_mut(&s.mirror).unwrap().push(group);
         }
     }
 
     fn ack(&mut self) -> bool {
-        let answering = self.groups.iter().filter(|(mirror, _)| !self.away.contains(mirror));
-        let open: Vec<Ticket> = answering.flat_map(|(_, g)| g).filter(|g| !g.acked).map(|g| g.ticket).collect();
-        let Some(ticket) = self.rng.pick(&open).copied() else { return false };
+        let answering = self
+            .groups
+            .iter()
+            .filter(|(mirror, _)| !self.away.contains(mirror));
+        let open: Vec<Ticket> = answering
+            .flat_map(|(_, g)| g)
+            .filter(|g| !g.acked)
+            .map(|g| g.ticket)
+            .collect();
+        let Some(ticket) = self.rng.pick(&open).copied() else {
+            return false;
+        };
         for g in self.groups.values_mut().flatten() {
             g.acked |= g.ticket == ticket;
         }
@@ -235,14 +307,25 @@ impl Model {
     }
 
     fn lose_mirrors(&mut self, percent: u64) {
-        self.away = self.groups.keys().copied().filter(|_| self.rng.percent(percent)).collect();
+        self.away = self
+            .groups
+            .keys()
+            .copied()
+            .filter(|_| self.rng.percent(percent))
+            .collect();
         self.wb.set_away(self.away.clone());
     }
 
     fn flush(&mut self) {
         let targets = match self.rng.below(6) {
             0 => vec![FlushTarget::All],
-            1 | 2 => self.live.keys().nth(self.rng.below(8) as usize).map(|b| FlushTarget::Block(*b)).into_iter().collect(),
+            1 | 2 => self
+                .live
+                .keys()
+                .nth(self.rng.below(8) as usize)
+                .map(|b| FlushTarget::Block(*b))
+                .into_iter()
+                .collect(),
             _ => vec![FlushTarget::Object(ObjectId::Inode(self.rng.below(4)))],
         };
         let writes = self.log.iter().enumerate().filter(|(_, l)| {
@@ -258,11 +341,15 @@ impl Model {
         }
     }
 
-    /// Returns the newest durable write of each block. On each mirror, the groups are durable up to the last one that is chosen.
+    /// Returns the newest durable write of each block. On each mirror, the groups are durable up to
+    /// the last one that is chosen.
     fn state(&self, chosen: impl Fn(&Group, bool) -> bool) -> BTreeMap<BlockNo, usize> {
         let mut newest = BTreeMap::new();
         for groups in self.groups.values() {
-            let last = groups.iter().rposition(|g| chosen(g, false)).map_or(0, |i| i + 1);
+            let last = groups
+                .iter()
+                .rposition(|g| chosen(g, false))
+                .map_or(0, |i| i + 1);
             for w in groups.iter().take(last).flat_map(|g| &g.writes) {
                 newest.insert(self.log[*w].block, *w);
             }
@@ -270,11 +357,24 @@ impl Model {
         newest
     }
 
-    /// Checks crash states. On each mirror, any prefix may be durable that includes the last acknowledged group.
+    /// Checks crash states. On each mirror, any prefix may be durable that includes the last
+    /// acknowledged group.
     fn crash(&mut self, most: u64) {
-        let ranges: Vec<(MirrorId, usize, usize)> =
-            self.groups.iter().map(|(m, g)| (*m, g.iter().rposition(|g| g.acked).map_or(0, |i| i + 1), g.len())).collect();
-        let all: u64 = ranges.iter().map(|(_, lo, hi)| (hi - lo + 1) as u64).product();
+        let ranges: Vec<(MirrorId, usize, usize)> = self
+            .groups
+            .iter()
+            .map(|(m, g)| {
+                (
+                    *m,
+                    g.iter().rposition(|g| g.acked).map_or(0, |i| i + 1),
+                    g.len(),
+                )
+            })
+            .collect();
+        let all: u64 = ranges
+            .iter()
+            .map(|(_, lo, hi)| (hi - lo + 1) as u64)
+            .product();
         for n in 0..all.min(most) {
             let mut pick = if all <= most { n } else { self.rng.below(all) };
             let mut newest = BTreeMap::new();
@@ -302,7 +402,9 @@ impl Model {
     fn closed(&self, newest: &BTreeMap<BlockNo, usize>) {
         // If a write of a block is durable, all earlier writes of that block count as durable.
         for (i, l) in self.log.iter().enumerate() {
-            let Some(k) = newest.get(&l.block).filter(|k| **k >= i) else { continue };
+            let Some(k) = newest.get(&l.block).filter(|k| **k >= i) else {
+                continue;
+            };
             if l.cancelled.is_none() {
                 for d in &l.deps {
                     self.satisfied(*d, l.block, *k, newest, i);
@@ -311,23 +413,42 @@ impl Model {
         }
     }
 
-    /// Checks that `d` is durable, because a write of `block` needs it. Contents `k` of `block` are durable.
-    fn satisfied(&self, d: usize, block: BlockNo, k: usize, newest: &BTreeMap<BlockNo, usize>, who: usize) {
+    /// Checks that `d` is durable, because a write of `block` needs it. Contents `k` of `block` are
+    /// durable.
+    fn satisfied(
+        &self,
+        d: usize,
+        block: BlockNo,
+        k: usize,
+        newest: &BTreeMap<BlockNo, usize>,
+        who: usize,
+    ) {
         let l = &self.log[d];
         match l.cancelled {
             None => {
                 let have = newest.get(&l.block);
                 assert!(
                     have.is_some_and(|h| *h >= d),
-                    "write {who} {:?} is durable (block at {k}), {d} {l:?} is not (block at {have:?})",
+                    "write {who} {:?} is durable (block at {k}), {d} {l:?} is not (block at \
+                     {have:?})",
                     self.log[who]
                 );
             }
-            // The write was dropped with its block. The durable contents must then be new enough not to need it.
+            // The write was dropped with its block. The durable contents must then be new enough
+            // not to need it.
             Some(f) => {
                 // This does not apply to a write that was made after the drop.
-                let fine = who > f || block == l.block || self.log[f].deps.iter().any(|n| self.log[*n].block == block && *n <= k);
-                assert!(fine, "write {who} {:?} needs {d} {l:?}, which was dropped by {f} {:?}", self.log[who], self.log[f]);
+                let fine = who > f
+                    || block == l.block
+                    || self.log[f]
+                        .deps
+                        .iter()
+                        .any(|n| self.log[*n].block == block && *n <= k);
+                assert!(
+                    fine,
+                    "write {who} {:?} needs {d} {l:?}, which was dropped by {f} {:?}",
+                    self.log[who], self.log[f]
+                );
             }
         }
     }
@@ -337,7 +458,9 @@ impl Model {
             match self.rng.below(11) {
                 0..=4 => self.operation(),
                 5 => self.flush(),
-                6 => self.wb.want_old(Instant(self.now.0.saturating_sub(5)), 1 << 20, 1 << 20),
+                6 => self
+                    .wb
+                    .want_old(Instant(self.now.0.saturating_sub(5)), 1 << 20, 1 << 20),
                 7 => self.pump(),
                 8 if self.rng.percent(30) => self.lose_mirrors(30),
                 _ => {
@@ -356,16 +479,31 @@ impl Model {
         while !self.wb.is_empty() {
             self.pump();
             self.wb.check_invariants();
-            assert!(self.ack(), "stuck with {} bytes dirty", self.wb.dirty_bytes());
+            assert!(
+                self.ack(),
+                "stuck with {} bytes dirty",
+                self.wb.dirty_bytes()
+            );
             self.crash(6);
             rounds += 1;
             assert!(rounds < 10_000);
         }
         assert!(self.flushes.is_empty(), "flushes that never ended");
-        assert_eq!((self.wb.dirty_bytes(), self.wb.unwanted_bytes(), self.wb.frees()), (0, 0, 0));
+        assert_eq!(
+            (
+                self.wb.dirty_bytes(),
+                self.wb.unwanted_bytes(),
+                self.wb.frees()
+            ),
+            (0, 0, 0)
+        );
         let end = self.state(|_, _| true);
         for (block, (_, writes)) in &self.live {
-            assert_eq!(end.get(block), writes.last(), "{block} ends with its newest contents");
+            assert_eq!(
+                end.get(block),
+                writes.last(),
+                "{block} ends with its newest contents"
+            );
         }
     }
 }
@@ -374,19 +512,29 @@ impl Model {
 fn crash_states_are_closed_under_after() {
     let (mut states, mut cancels) = (0, 0);
     for seed in 0..150 {
-        let mut m = Model::new(seed, 1 + (seed % 3) as u32, 3 + (seed % 7) as u32, Planted::None);
+        let mut m = Model::new(
+            seed,
+            1 + (seed % 3) as u32,
+            3 + (seed % 7) as u32,
+            Planted::None,
+        );
         m.run(120);
         states += m.states;
         cancels += m.cancels;
     }
-    assert!(states > 50_000 && cancels > 100, "{states} states, {cancels} blocks freed unwritten");
+    assert!(
+        states > 50_000 && cancels > 100,
+        "{states} states, {cancels} blocks freed unwritten"
+    );
 }
 
 fn caught(planted: Planted) {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
-    let found =
-        (0..40).any(|seed| std::panic::catch_unwind(|| Model::new(seed, 2 + (seed % 2) as u32, 5, planted).run(120)).is_err());
+    let found = (0..40).any(|seed| {
+        std::panic::catch_unwind(|| Model::new(seed, 2 + (seed % 2) as u32, 5, planted).run(120))
+            .is_err()
+    });
     std::panic::set_hook(hook);
     assert!(found, "{planted:?} was not noticed");
 }
@@ -419,13 +567,26 @@ fn a_small_file_overtakes_a_stream() {
         wb.commit(Instant(0), op, |_| false);
     }
     wb.flush(&[FlushTarget::All]).unwrap();
-    let small = wb.flush(&[FlushTarget::Object(ObjectId::Inode(2))]).unwrap();
+    let small = wb
+        .flush(&[FlushTarget::Object(ObjectId::Inode(2))])
+        .unwrap();
     let data = wb.overtake();
-    assert_eq!(Vec::from_iter(data.iter().map(|group| group.mirror.0)), [2, 3]);
+    assert_eq!(
+        Vec::from_iter(data.iter().map(|group| group.mirror.0)),
+        [2, 3]
+    );
     wb.acked(data[1].ticket);
     let inodes = wb.overtake();
     wb.check_invariants();
-    assert_eq!(Vec::from_iter(inodes.iter().flat_map(|s| &s.group.writes).map(|write| write.block.index)), [2]);
+    assert_eq!(
+        Vec::from_iter(
+            inodes
+                .iter()
+                .flat_map(|s| &s.group.writes)
+                .map(|write| write.block.index)
+        ),
+        [2]
+    );
     assert_eq!(wb.acked(inodes[0].ticket).flushed, [small]);
 }
 
@@ -449,16 +610,31 @@ fn write_groups_are_bounded() {
     for i in 3000..4000 {
         op.push(write(i, WriteClass::FreshData, vec![]));
     }
-    op.push(write(5000, WriteClass::Metadata, vec![After::DataOf(object)]));
+    op.push(write(
+        5000,
+        WriteClass::Metadata,
+        vec![After::DataOf(object)],
+    ));
     wb.commit(Instant(1), op, |_| true);
     wb.check_invariants();
     wb.flush(&[FlushTarget::All]);
     let groups = wb.pump();
-    let fresh: Vec<usize> = groups.iter().take_while(|g| g.group.fresh_data).map(|g| g.group.writes.len()).collect();
+    let fresh: Vec<usize> = groups
+        .iter()
+        .take_while(|g| g.group.fresh_data)
+        .map(|g| g.group.writes.len())
+        .collect();
     assert_eq!(fresh, [256, 256, 256, 232]);
-    let rest: Vec<usize> = groups.iter().skip(4).map(|g| g.group.writes.len()).collect();
+    let rest: Vec<usize> = groups
+        .iter()
+        .skip(4)
+        .map(|g| g.group.writes.len())
+        .collect();
     assert_eq!(rest.iter().sum::<usize>(), 3001);
-    assert!(rest.len() == 3 && rest.iter().all(|n| *n <= 1024), "{rest:?}");
+    assert!(
+        rest.len() == 3 && rest.iter().all(|n| *n <= 1024),
+        "{rest:?}"
+    );
 }
 
 #[test]
@@ -480,12 +656,30 @@ fn short_lived_files_cost_no_writes() {
     create.push(w(b(1), dir, 2, WriteClass::Metadata, vec![After::Write(i)]));
     wb.commit(Instant(1), create, |x| x != b(1));
     let mut data = Operation::new();
-    data.push(w(BlockNo::new(MirrorId(2), 9), file, 3, WriteClass::FreshData, vec![]));
-    data.push(w(b(2), file, 4, WriteClass::Metadata, vec![After::DataOf(file)]));
+    data.push(w(
+        BlockNo::new(MirrorId(2), 9),
+        file,
+        3,
+        WriteClass::FreshData,
+        vec![],
+    ));
+    data.push(w(
+        b(2),
+        file,
+        4,
+        WriteClass::Metadata,
+        vec![After::DataOf(file)],
+    ));
     wb.commit(Instant(2), data, |x| x != b(1));
     let mut unlink = Operation::new();
     let e = unlink.push(w(b(1), dir, 5, WriteClass::Metadata, vec![]));
-    let inode = unlink.push(w(b(2), file, 6, WriteClass::Metadata, vec![After::Write(e)]));
+    let inode = unlink.push(w(
+        b(2),
+        file,
+        6,
+        WriteClass::Metadata,
+        vec![After::Write(e)],
+    ));
     let free = |block, after| Write {
         block,
         len: 1,
@@ -495,11 +689,20 @@ fn short_lived_files_cost_no_writes() {
         class: WriteClass::Metadata,
         after,
     };
-    unlink.push(free(BlockNo::new(MirrorId(2), 9), vec![After::Write(inode)]));
+    unlink.push(free(
+        BlockNo::new(MirrorId(2), 9),
+        vec![After::Write(inode)],
+    ));
     unlink.push(free(b(2), vec![After::Write(inode), After::Write(e)]));
     let settled = wb.commit(Instant(3), unlink, |x| x != b(1));
     wb.check_invariants();
-    assert!(settled.freed.iter().map(|(block, _)| *block).eq([BlockNo::new(MirrorId(2), 9), b(2)]));
+    assert!(
+        settled
+            .freed
+            .iter()
+            .map(|(block, _)| *block)
+            .eq([BlockNo::new(MirrorId(2), 9), b(2)])
+    );
     wb.flush(&[FlushTarget::All]);
     let groups = wb.pump();
     assert_eq!(groups.len(), 1);
@@ -514,11 +717,27 @@ fn lost_mirrors_delay_no_other_mirror() {
     let change = |wb: &mut WriteBack, n: u32, data: MirrorId| {
         let write = |block, class, after| {
             let content = Content::Data(content(n as usize));
-            Write { block, len: 1, object: file(n.into()), content, tag: Tag::default(), class, after }
+            Write {
+                block,
+                len: 1,
+                object: file(n.into()),
+                content,
+                tag: Tag::default(),
+                class,
+                after,
+            }
         };
         let mut op = Operation::new();
-        op.push(write(BlockNo::new(data, n), WriteClass::OverwrittenData, vec![]));
-        op.push(write(BlockNo::new(here, n), WriteClass::Metadata, vec![After::DataOf(file(n.into()))]));
+        op.push(write(
+            BlockNo::new(data, n),
+            WriteClass::OverwrittenData,
+            vec![],
+        ));
+        op.push(write(
+            BlockNo::new(here, n),
+            WriteClass::Metadata,
+            vec![After::DataOf(file(n.into()))],
+        ));
         wb.commit(Instant(1), op, |_| false);
     };
     let mut wb = WriteBack::default();
@@ -531,21 +750,35 @@ fn lost_mirrors_delay_no_other_mirror() {
     wb.flush(&[FlushTarget::All]);
     let mut written = BTreeSet::new();
     loop {
-        let groups: Vec<_> = wb.pump().into_iter().filter(|group| group.mirror != away).collect();
+        let groups: Vec<_> = wb
+            .pump()
+            .into_iter()
+            .filter(|group| group.mirror != away)
+            .collect();
         if groups.is_empty() {
             break;
         }
         for group in groups {
-            written.extend(group.group.writes.iter().map(|w| (w.block.mirror, w.block.index)));
+            written.extend(
+                group
+                    .group
+                    .writes
+                    .iter()
+                    .map(|w| (w.block.mirror, w.block.index)),
+            );
             wb.acked(group.ticket);
         }
     }
-    assert_eq!(written, BTreeSet::from([(here, 2), (here, 4), (there, 2), (there, 4)]));
+    assert_eq!(
+        written,
+        BTreeSet::from([(here, 2), (here, 4), (there, 2), (there, 4)])
+    );
     wb.check_invariants();
 }
 
-/// This happened on a real cluster: two groups of one mirror were acknowledged in the wrong order. The block's older version
-/// went to the cache as its newest contents. So a file that a node had written and fsynced read as empty on that node.
+/// This happened on a real cluster: two groups of one mirror were acknowledged in the wrong order.
+/// The block's older version went to the cache as its newest contents. So a file that a node had
+/// written and fsynced read as empty on that node.
 #[test]
 fn late_acknowledgements_keep_the_newest_contents() {
     let mut wb = WriteBack::default();
@@ -566,11 +799,22 @@ fn late_acknowledgements_keep_the_newest_contents() {
         wb.pump().pop().unwrap().ticket
     };
     let (first, second) = (submit(1), submit(2));
-    assert_eq!(wb.acked(second), Settled::default(), "nothing is settled before what was submitted earlier");
+    assert_eq!(
+        wb.acked(second),
+        Settled::default(),
+        "nothing is settled before what was submitted earlier"
+    );
     assert_eq!(wb.newest(block), Some(Content::Data(content(2))));
     let settled = wb.acked(first);
-    let clean: Vec<_> = settled.clean.into_iter().map(|(block, object, _, data)| (block, object, data)).collect();
-    assert_eq!(clean, vec![(block, ObjectId::Inode(block.pack()), content(2))]);
+    let clean: Vec<_> = settled
+        .clean
+        .into_iter()
+        .map(|(block, object, _, data)| (block, object, data))
+        .collect();
+    assert_eq!(
+        clean,
+        vec![(block, ObjectId::Inode(block.pack()), content(2))]
+    );
     assert_eq!(settled.flushed.len(), 2);
     assert!(wb.is_empty());
     wb.check_invariants();
@@ -582,14 +826,29 @@ fn pressure_never_splits_a_write() {
     for (at, object) in [(1, ObjectId::Inode(1)), (2, ObjectId::Inode(2))] {
         let mut op = Operation::new();
         for i in 0..10 {
-            let (block, content) = (BlockNo::new(MirrorId(1), at * 100 + i), Content::Data(content(i as usize)));
-            op.push(Write { block, len: 1, object, content, tag: Tag::default(), class: WriteClass::Metadata, after: vec![] });
+            let (block, content) = (
+                BlockNo::new(MirrorId(1), at * 100 + i),
+                Content::Data(content(i as usize)),
+            );
+            op.push(Write {
+                block,
+                len: 1,
+                object,
+                content,
+                tag: Tag::default(),
+                class: WriteClass::Metadata,
+                after: vec![],
+            });
         }
         wb.commit(Instant(u64::from(at)), op, |_| false);
     }
     // Three blocks would be enough.
     wb.want_old(Instant(0), 0, 17 * BLOCK_SIZE);
-    let sizes: Vec<usize> = wb.pump().iter().map(|group| group.group.writes.len()).collect();
+    let sizes: Vec<usize> = wb
+        .pump()
+        .iter()
+        .map(|group| group.group.writes.len())
+        .collect();
     assert_eq!(sizes, [10]);
 }
 
@@ -598,16 +857,41 @@ fn names_never_wait_for_large_data() {
     let (file, dir) = (ObjectId::Inode(1), ObjectId::Inode(2));
     let write = |object, index, class, after| {
         let (block, content) = (BlockNo::new(MirrorId(1), index), Content::Data(content(0)));
-        Write { block, len: 1, object, content, tag: Tag::default(), class, after }
+        Write {
+            block,
+            len: 1,
+            object,
+            content,
+            tag: Tag::default(),
+            class,
+            after,
+        }
     };
     let mut op = Operation::new();
     let inode = op.push(write(file, 1, WriteClass::Metadata, vec![]));
-    op.push(write(dir, 2, WriteClass::Metadata, vec![After::Write(inode)]));
-    op.writes.extend((100..400).map(|index| write(file, index, WriteClass::FreshData, vec![])));
-    op.push(write(file, 1, WriteClass::Metadata, vec![After::DataOf(file)]));
+    op.push(write(
+        dir,
+        2,
+        WriteClass::Metadata,
+        vec![After::Write(inode)],
+    ));
+    op.writes
+        .extend((100..400).map(|index| write(file, index, WriteClass::FreshData, vec![])));
+    op.push(write(
+        file,
+        1,
+        WriteClass::Metadata,
+        vec![After::DataOf(file)],
+    ));
     let mut wb = WriteBack::default();
     wb.commit(Instant(1), op, |_| true);
     wb.flush(&[FlushTarget::Object(dir)]);
-    assert_eq!(wb.pump().iter().map(|group| group.group.writes.len()).sum::<usize>(), 2);
+    assert_eq!(
+        wb.pump()
+            .iter()
+            .map(|group| group.group.writes.len())
+            .sum::<usize>(),
+        2
+    );
     wb.check_invariants();
 }

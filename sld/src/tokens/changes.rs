@@ -1,12 +1,15 @@
-//! Tells a node which of its sleeping blocks other nodes have changed, so that it can wake the rest with its next grant.
+//! Tells a node which of its sleeping blocks other nodes have changed, so that it can wake the rest
+//! with its next grant.
 //!
-//! The exclusive holder notes what it writes or frees (`Written`), and reports that before its release. The master adds the report
-//! to the list of each node that has given the token up (`Sleepers`).
+//! The exclusive holder notes what it writes or frees (`Written`), and reports that before its
+//! release. The master adds the report to the list of each node that has given the token up
+//! (`Sleepers`).
 //!
 //! Invariants:
-//! - A list is complete, or does not exist. Either side may forget at any time, and the node then drops all its sleeping blocks.
-//! - An exclusive grant that ends without a report ends all lists of its object. So a death, an older version, a freed inode
-//!   and an overflow need no rule of their own.
+//! - A list is complete, or does not exist. Either side may forget at any time, and the node then
+//!   drops all its sleeping blocks.
+//! - An exclusive grant that ends without a report ends all lists of its object. So a death, an
+//!   older version, a freed inode and an overflow need no rule of their own.
 //!
 //! Excludes: the blocks themselves (`blocks::cache`).
 
@@ -48,11 +51,21 @@ impl Changes {
     /// Adds blocks. Returns false if the list has become too long.
     fn add(&mut self, blocks: Extent, is_free: bool) -> bool {
         let list = &mut self.extents;
-        let touched =
-            list.partition_point(|other| other.end() < blocks.start)..list.partition_point(|other| other.start <= blocks.end());
-        let start = list[touched.clone()].first().map_or(blocks.start, |first| first.start.min(blocks.start));
-        let end = list[touched.clone()].last().map_or(blocks.end(), |last| last.end().max(blocks.end()));
-        list.splice(touched, [Extent { start, len: end.index - start.index }]);
+        let touched = list.partition_point(|other| other.end() < blocks.start)
+            ..list.partition_point(|other| other.start <= blocks.end());
+        let start = list[touched.clone()]
+            .first()
+            .map_or(blocks.start, |first| first.start.min(blocks.start));
+        let end = list[touched.clone()]
+            .last()
+            .map_or(blocks.end(), |last| last.end().max(blocks.end()));
+        list.splice(
+            touched,
+            [Extent {
+                start,
+                len: end.index - start.index,
+            }],
+        );
         self.has_frees |= is_free;
         list.len() <= EXTENTS_MAX
     }
@@ -75,7 +88,11 @@ impl Written {
     }
 
     pub(super) fn add(&mut self, object: ObjectId, blocks: Extent, is_free: bool) {
-        if self.0.get_mut(&object).is_some_and(|list| !list.add(blocks, is_free)) {
+        if self
+            .0
+            .get_mut(&object)
+            .is_some_and(|list| !list.add(blocks, is_free))
+        {
             self.end(object);
         }
     }
@@ -100,7 +117,10 @@ struct Lists {
 
 impl Lists {
     fn weight(&self) -> usize {
-        self.of.values().map(|missed| LIST_WEIGHT + missed.changes.extents.len()).sum()
+        self.of
+            .values()
+            .map(|missed| LIST_WEIGHT + missed.changes.extents.len())
+            .sum()
     }
 }
 
@@ -113,21 +133,41 @@ pub(super) struct Sleepers {
 
 impl Default for Sleepers {
     fn default() -> Self {
-        Sleepers { objects: LruCache::unbounded(), weight: 0 }
+        Sleepers {
+            objects: LruCache::unbounded(),
+            weight: 0,
+        }
     }
 }
 
 impl Sleepers {
     /// A node has given up the whole token of grant `seq`.
     pub(super) fn released(&mut self, object: ObjectId, node: NodeId, seq: u64) {
-        let mut lists = self.take(object).filter(|lists| lists.unreported.is_none()).unwrap_or_default();
-        lists.of.insert(node, Missed { since: seq, changes: Changes::default() });
+        let mut lists = self
+            .take(object)
+            .filter(|lists| lists.unreported.is_none())
+            .unwrap_or_default();
+        lists.of.insert(
+            node,
+            Missed {
+                since: seq,
+                changes: Changes::default(),
+            },
+        );
         self.keep(object, lists);
     }
 
     /// A node gets grant `seq`. Returns what it has missed, if that is known.
-    pub(super) fn granted(&mut self, object: ObjectId, node: NodeId, mode: Mode, seq: u64) -> Option<Missed> {
-        let mut lists = self.take(object).filter(|lists| lists.unreported.is_none())?;
+    pub(super) fn granted(
+        &mut self,
+        object: ObjectId,
+        node: NodeId,
+        mode: Mode,
+        seq: u64,
+    ) -> Option<Missed> {
+        let mut lists = self
+            .take(object)
+            .filter(|lists| lists.unreported.is_none())?;
         let missed = lists.of.remove(&node);
         lists.unreported = (mode == Mode::Exclusive).then_some(seq);
         self.keep(object, lists);
@@ -136,8 +176,18 @@ impl Sleepers {
 
     /// The holder of grant `seq` has reported all its changes.
     pub(super) fn reported(&mut self, object: ObjectId, seq: u64, report: &Changes) {
-        let Some(mut lists) = self.take(object).filter(|lists| lists.unreported == Some(seq)) else { return };
-        lists.of.retain(|_, missed| report.extents.iter().all(|blocks| missed.changes.add(*blocks, report.has_frees)));
+        let Some(mut lists) = self
+            .take(object)
+            .filter(|lists| lists.unreported == Some(seq))
+        else {
+            return;
+        };
+        lists.of.retain(|_, missed| {
+            report
+                .extents
+                .iter()
+                .all(|blocks| missed.changes.add(*blocks, report.has_frees))
+        });
         lists.unreported = None;
         self.keep(object, lists);
     }
@@ -148,7 +198,9 @@ impl Sleepers {
     }
 
     fn take(&mut self, object: ObjectId) -> Option<Lists> {
-        self.objects.pop(&object).inspect(|lists| self.weight -= lists.weight())
+        self.objects
+            .pop(&object)
+            .inspect(|lists| self.weight -= lists.weight())
     }
 
     fn keep(&mut self, object: ObjectId, lists: Lists) {
@@ -165,7 +217,8 @@ impl Sleepers {
     }
 }
 
-// The model checker tells states apart by their debug output, and that of an `LruCache` lacks the entries.
+// The model checker tells states apart by their debug output, and that of an `LruCache` lacks the
+// entries.
 
 impl fmt::Debug for Written {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -191,11 +244,17 @@ mod tests {
     const B: NodeId = NodeId(2);
 
     fn extent(mirror: u32, index: u32, len: u32) -> Extent {
-        Extent { start: BlockNo::new(MirrorId(mirror), index), len }
+        Extent {
+            start: BlockNo::new(MirrorId(mirror), index),
+            len,
+        }
     }
 
     fn apart(count: usize) -> Changes {
-        Changes { extents: (0..count as u32).map(|n| extent(1, 2 * n, 1)).collect(), has_frees: true }
+        Changes {
+            extents: (0..count as u32).map(|n| extent(1, 2 * n, 1)).collect(),
+            has_frees: true,
+        }
     }
 
     proptest! {
@@ -217,10 +276,24 @@ mod tests {
             let mut sleepers = Sleepers::default();
             sleepers.released(FILE, A, 1);
             assert_eq!(sleepers.granted(FILE, B, Mode::Exclusive, 2), None);
-            report.into_iter().for_each(|seq| sleepers.reported(FILE, seq, &apart(3)));
+            report
+                .into_iter()
+                .for_each(|seq| sleepers.reported(FILE, seq, &apart(3)));
             sleepers.released(FILE, B, 2);
-            assert_eq!(sleepers.granted(FILE, A, Mode::Shared, 3), is_known.then(|| Missed { since: 1, changes: apart(3) }));
-            assert_eq!(sleepers.granted(FILE, B, Mode::Shared, 4), Some(Missed { since: 2, changes: Changes::default() }));
+            assert_eq!(
+                sleepers.granted(FILE, A, Mode::Shared, 3),
+                is_known.then(|| Missed {
+                    since: 1,
+                    changes: apart(3)
+                })
+            );
+            assert_eq!(
+                sleepers.granted(FILE, B, Mode::Shared, 4),
+                Some(Missed {
+                    since: 2,
+                    changes: Changes::default()
+                })
+            );
         }
     }
 
@@ -229,17 +302,41 @@ mod tests {
         let (mut written, mut sleepers) = (Written::default(), Sleepers::default());
         for (count, is_kept) in [(EXTENTS_MAX, true), (EXTENTS_MAX + 1, false)] {
             written.begin(FILE);
-            apart(count).extents.into_iter().for_each(|blocks| written.add(FILE, blocks, false));
+            apart(count)
+                .extents
+                .into_iter()
+                .for_each(|blocks| written.add(FILE, blocks, false));
             sleepers.released(FILE, A, 1);
             sleepers.granted(FILE, B, Mode::Exclusive, 2);
             sleepers.reported(FILE, 2, &apart(count));
-            assert_eq!([written.end(FILE).is_some(), sleepers.granted(FILE, A, Mode::Shared, 3).is_some()], [is_kept; 2]);
+            assert_eq!(
+                [
+                    written.end(FILE).is_some(),
+                    sleepers.granted(FILE, A, Mode::Shared, 3).is_some()
+                ],
+                [is_kept; 2]
+            );
         }
-        let full =
-            Lists { of: [A, B].map(|node| (node, Missed { since: 1, changes: apart(EXTENTS_MAX) })).into(), unreported: None };
+        let full = Lists {
+            of: [A, B]
+                .map(|node| {
+                    (
+                        node,
+                        Missed {
+                            since: 1,
+                            changes: apart(EXTENTS_MAX),
+                        },
+                    )
+                })
+                .into(),
+            unreported: None,
+        };
         (0..1000).for_each(|number| sleepers.keep(ObjectId::Inode(number), full.clone()));
         assert!(sleepers.weight <= WEIGHT_MAX && sleepers.objects.len() < 512);
         (1000..3000).for_each(|number| sleepers.released(ObjectId::Inode(number), A, 1));
-        assert_eq!((sleepers.objects.len(), sleepers.weight), (OBJECTS_MAX.get(), OBJECTS_MAX.get() * LIST_WEIGHT));
+        assert_eq!(
+            (sleepers.objects.len(), sleepers.weight),
+            (OBJECTS_MAX.get(), OBJECTS_MAX.get() * LIST_WEIGHT)
+        );
     }
 }

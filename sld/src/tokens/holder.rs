@@ -1,28 +1,32 @@
 //! Tokens that this node holds, and the operations that use them.
 //!
-//! Within the node, a token is a readers-writer lock, and waiters are served in arrival order. A revoke
-//! stops new admissions and waits for the current users. Then the shell flushes, and the token is given up. A grant
-//! always serves the first waiter before the token can be revoked, so neither this node nor the others starve.
+//! Within the node, a token is a readers-writer lock, and waiters are served in arrival order. A
+//! revoke stops new admissions and waits for the current users. Then the shell flushes, and the
+//! token is given up. A grant always serves the first waiter before the token can be revoked, so
+//! neither this node nor the others starve.
 //!
-//! Each grant begins a *time slice* (`time_slice`). A revoke takes effect only after it, so that many operations share one
-//! hand-over.
+//! Each grant begins a *time slice* (`time_slice`). A revoke takes effect only after it, so that
+//! many operations share one hand-over.
 //!
-//! A look-up usually precedes a change. If it got the shared token, the change would cost a second hand-over. So a node that has
-//! changed an object gives the whole token up, even to a reader, and it asks for the exclusive token the next time.
+//! A look-up usually precedes a change. If it got the shared token, the change would cost a second
+//! hand-over. So a node that has changed an object gives the whole token up, even to a reader, and
+//! it asks for the exclusive token the next time.
 //!
 //! Invariants:
-//! - An operation is admitted only under a token that covers its mode. While a revoke waits, the node admits only the waiter for
-//!   which the master granted the token.
+//! - An operation is admitted only under a token that covers its mode. While a revoke waits, the
+//!   node admits only the waiter for which the master granted the token.
 //! - A token has one writer, or any number of readers.
-//! - A token that is given up has no users, and the shell has flushed everything that depends on it.
+//! - A token that is given up has no users, and the shell has flushed everything that depends on
+//!   it.
 //! - Region tokens have no users. So a revoke of one never waits for an operation.
-//! - Every new master learns what this node has open, even after this node was declared dead: files stay open although
-//!   their tokens are gone.
-//! - For every token that is held exclusively, this node knows whether another node has the object open. If a node joins or comes
-//!   back, earlier grants could not take its files into account. Then this is unknown until that node has reported its open files
-//!   to the masters.
+//! - Every new master learns what this node has open, even after this node was declared dead: files
+//!   stay open although their tokens are gone.
+//! - For every token that is held exclusively, this node knows whether another node has the object
+//!   open. If a node joins or comes back, earlier grants could not take its files into account.
+//!   Then this is unknown until that node has reported its open files to the masters.
 //!
-//! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`), the lists of changed blocks (`changes`).
+//! Excludes: requests of other nodes (`master`), dirty blocks (`writeback`), the lists of changed
+//! blocks (`changes`).
 
 mod recovery;
 mod time_slice;
@@ -51,7 +55,8 @@ pub struct WaiterId(pub u64);
 pub enum Event {
     /// The waiter has the token.
     Admitted(WaiterId),
-    /// The token has no users any more. The shell must notify the file system, flush, and then call `flushed`.
+    /// The token has no users any more. The shell must notify the file system, flush, and then call
+    /// `flushed`.
     Revoke {
         /// The object whose token is being revoked.
         object: ObjectId,
@@ -60,9 +65,9 @@ pub enum Event {
         /// Must be passed to `flushed`.
         generation: u64,
     },
-    /// A master asks for an inode that is not held here, but whose region is leased here. If its block has just been
-    /// allocated, an adoption may follow. Otherwise the inode must never be adopted in this lease. Once that is decided,
-    /// the shell must call `answer`.
+    /// A master asks for an inode that is not held here, but whose region is leased here. If its
+    /// block has just been allocated, an adoption may follow. Otherwise the inode must never be
+    /// adopted in this lease. Once that is decided, the shell must call `answer`.
     Unknown {
         /// The inode that the master asks for.
         object: ObjectId,
@@ -71,30 +76,32 @@ pub enum Event {
         /// The mode that the holder may keep.
         keep: Option<Mode>,
     },
-    /// An operation of this node wants an inode that is not held here, but whose region is leased here. If its block has
-    /// just been allocated, it may be about to be adopted. Otherwise it must never be adopted in this lease. Once that is
-    /// decided, the shell must call `consent`.
+    /// An operation of this node wants an inode that is not held here, but whose region is leased
+    /// here. If its block has just been allocated, it may be about to be adopted. Otherwise it must
+    /// never be adopted in this lease. Once that is decided, the shell must call `consent`.
     Asking {
         /// The inode that the operation wants.
         object: ObjectId,
     },
-    /// A revoke waits for the end of a time slice, and no operation uses the token. The shell must call `check_time_slice` in
-    /// time.
+    /// A revoke waits for the end of a time slice, and no operation uses the token. The shell must
+    /// call `check_time_slice` in time.
     TimeSlice {
         /// The object whose token this node keeps during the time slice.
         object: ObjectId,
         /// When the time slice ends, unless another operation comes first.
         until: Instant,
     },
-    /// The token of an inode has come, and the node did not have it before. The shell must wake its sleeping blocks, or drop them.
+    /// The token of an inode has come, and the node did not have it before. The shell must wake its
+    /// sleeping blocks, or drop them.
     Granted {
         /// The inode whose token was granted.
         object: ObjectId,
         /// The blocks that must not wake. `None` stands for all.
         missed: Option<Missed>,
     },
-    /// The node has told a master that it does not hold an inode. The master takes that for the end of a grant, whose number a former
-    /// master may have used too. So the shell must drop the sleeping blocks.
+    /// The node has told a master that it does not hold an inode. The master takes that for the end
+    /// of a grant, whose number a former master may have used too. So the shell must drop the
+    /// sleeping blocks.
     Disclaimed {
         /// The inode that the master has asked for.
         object: ObjectId,
@@ -136,9 +143,11 @@ pub enum Event {
 pub enum Forgotten {
     /// This node had no token.
     Absent,
-    /// It was held exclusively, and the master did not know of it. It is dropped, and no node has it any more.
+    /// It was held exclusively, and the master did not know of it. It is dropped, and no node has
+    /// it any more.
     Dropped,
-    /// It was held exclusively, and this node releases it. `Event::Forgotten` follows if no node has it any more.
+    /// It was held exclusively, and this node releases it. `Event::Forgotten` follows if no node
+    /// has it any more.
     Released,
     /// It is in use, wanted or shared, so it stays.
     Kept,
@@ -173,7 +182,8 @@ struct Entry {
     has_reader: bool,
     /// Whether an operation has changed the object since the node got the token.
     has_changed: bool,
-    /// Whether the object has had an essential write of `WriteClass::Times` since another node could last read it.
+    /// Whether the object has had an essential write of `WriteClass::Times` since another node
+    /// could last read it.
     is_stamped: bool,
     /// Whether a master has asked for the token.
     is_wanted: bool,
@@ -192,21 +202,40 @@ impl Entry {
         self.revoke.filter(|_| self.time_slice.is_none())
     }
 
-    /// Whether this is the time slice of a node that has changed the object, or has asked for the exclusive token.
+    /// Whether this is the time slice of a node that has changed the object, or has asked for the
+    /// exclusive token.
     fn has_writers_time_slice(&self) -> bool {
-        self.time_slice.as_ref().is_some_and(|time_slice| time_slice.is_for_change || self.has_changed)
+        self.time_slice
+            .as_ref()
+            .is_some_and(|time_slice| time_slice.is_for_change || self.has_changed)
     }
 
-    /// Ends the time slice if a revoke has waited long enough for it. Otherwise returns the time for a timer, if the slice needs
-    /// one.
-    fn advance_time_slice(&mut self, now: Instant, times: SliceTimes, hears_of_readers: bool, is_kept: bool) -> Option<Instant> {
+    /// Ends the time slice if a revoke has waited long enough for it. Otherwise returns the time
+    /// for a timer, if the slice needs one.
+    fn advance_time_slice(
+        &mut self,
+        now: Instant,
+        times: SliceTimes,
+        hears_of_readers: bool,
+        is_kept: bool,
+    ) -> Option<Instant> {
         let keep = self.revoke?;
         let is_in_use = self.used() || !self.queue.is_empty();
-        let lacks_mode = self.queue.front().is_some_and(|(_, mode)| self.held < Some(*mode));
+        let lacks_mode = self
+            .queue
+            .front()
+            .is_some_and(|(_, mode)| self.held < Some(*mode));
         let has_reader = self.has_reader || keep.is_some() || !hears_of_readers;
         let is_among_writers = self.has_writers_time_slice() && !has_reader;
         let time_slice = self.time_slice.as_mut()?;
-        let end = time_slice.end(if is_among_writers { times.long } else { times.brief }, is_in_use || is_kept);
+        let end = time_slice.end(
+            if is_among_writers {
+                times.long
+            } else {
+                times.brief
+            },
+            is_in_use || is_kept,
+        );
         if now >= end || lacks_mode {
             self.time_slice = None;
             return None;
@@ -264,10 +293,11 @@ pub struct Out {
 #[derive(Clone, Debug)]
 pub struct Holder {
     objects: BTreeMap<ObjectId, Entry>,
-    /// Objects that this node has open. An inode that was freed while the node was cut off stays here until it is closed.
-    /// Its number then becomes free a little later, which is harmless.
+    /// Objects that this node has open. An inode that was freed while the node was cut off stays
+    /// here until it is closed. Its number then becomes free a little later, which is harmless.
     opens: BTreeSet<ObjectId>,
-    /// Masters that do not know yet what all members have open, because a node has joined or come back.
+    /// Masters that do not know yet what all members have open, because a node has joined or come
+    /// back.
     doubts: VecSet<NodeId>,
     /// Blocks that were handed over as reserved, with their region.
     reserved: BTreeSet<BlockNo>,
@@ -275,11 +305,12 @@ pub struct Holder {
     idle_max: usize,
     next_waiter: u64,
     membership: Membership,
-    /// Set until this node has asserted its tokens in this epoch. Until then it sends only requests about objects that
-    /// moved, because the assertion covers everything else.
+    /// Set until this node has asserted its tokens in this epoch. Until then it sends only requests
+    /// about objects that moved, because the assertion covers everything else.
     unasserted: Option<History>,
     generation: u64,
-    /// Number of operations that began before the last reset and still run. No operation is admitted before they have ended.
+    /// Number of operations that began before the last reset and still run. No operation is
+    /// admitted before they have ended.
     zombies: u64,
     held_count: usize,
     /// The latest time that the caller has passed.
@@ -297,8 +328,8 @@ pub struct Holder {
     contention: u64,
 }
 
-/// Whether new operations must wait for the users of this token after a reset. A task holds its token while it runs
-/// operations, so it would wait for itself.
+/// Whether new operations must wait for the users of this token after a reset. A task holds its
+/// token while it runs operations, so it would wait for itself.
 fn is_for_operations(object: ObjectId) -> bool {
     !matches!(object, ObjectId::Task(..))
 }
@@ -348,7 +379,9 @@ impl Holder {
 
     /// Whether a master waits for a token.
     pub fn is_wanted(&self, object: ObjectId) -> bool {
-        self.objects.get(&object).is_some_and(|e| e.is_wanted && e.revoke.is_some())
+        self.objects
+            .get(&object)
+            .is_some_and(|e| e.is_wanted && e.revoke.is_some())
     }
 
     /// Whether a token that the shell gives up goes to another node, which can use its inode.
@@ -361,9 +394,14 @@ impl Holder {
         self.contention
     }
 
-    /// Whether an operation has the exclusive token. Notes whether that operation makes a change that programs see.
+    /// Whether an operation has the exclusive token. Notes whether that operation makes a change
+    /// that programs see.
     pub fn writes(&mut self, object: ObjectId, is_change: bool) -> bool {
-        self.objects.get_mut(&object).filter(|e| e.writer).map(|e| e.has_changed |= is_change).is_some()
+        self.objects
+            .get_mut(&object)
+            .filter(|e| e.writer)
+            .map(|e| e.has_changed |= is_change)
+            .is_some()
     }
 
     /// Notes blocks that an operation writes or frees, for the nodes that have them asleep.
@@ -371,21 +409,27 @@ impl Holder {
         self.written.add(object, blocks, is_free);
     }
 
-    /// The blocks that this node has written or freed under its grant, as far as it knows. It knows none below `Level::SHARING`.
+    /// The blocks that this node has written or freed under its grant, as far as it knows. It knows
+    /// none below `Level::SHARING`.
     pub fn written_blocks(&self, object: ObjectId) -> &[Extent] {
         self.written.of(object)
     }
 
-    /// Makes all other nodes drop their sleeping blocks of an object. This node must hold it exclusively.
+    /// Makes all other nodes drop their sleeping blocks of an object. This node must hold it
+    /// exclusively.
     pub fn outdate_all_blocks(&mut self, object: ObjectId) {
         self.written.end(object);
     }
 
-    /// Records that an operation has got a token. Returns whether that is the first use of the object since its grant.
+    /// Records that an operation has got a token. Returns whether that is the first use of the
+    /// object since its grant.
     ///
-    /// A look-up counts if the node has the object open, because the kernel then answers reads by the attributes.
+    /// A look-up counts if the node has the object open, because the kernel then answers reads by
+    /// the attributes.
     pub fn begins_use(&mut self, object: ObjectId, is_look_up: bool) -> bool {
-        let Some(e) = self.objects.get_mut(&object).filter(|e| !e.has_use) else { return false };
+        let Some(e) = self.objects.get_mut(&object).filter(|e| !e.has_use) else {
+            return false;
+        };
         e.has_use = !is_look_up || self.opens.contains(&object);
         e.has_use
     }
@@ -402,20 +446,33 @@ impl Holder {
 
     /// Notes that the object has got an essential write with a new version of its data.
     pub fn stamp(&mut self, object: ObjectId, generation: u64) {
-        if let Some(e) = self.objects.get_mut(&object).filter(|_| generation == self.generation) {
+        if let Some(e) = self
+            .objects
+            .get_mut(&object)
+            .filter(|_| generation == self.generation)
+        {
             e.is_stamped = true;
         }
     }
 
-    /// Ends a time slice early. An operation must use the token, so that a revoke takes effect with its `done`.
+    /// Ends a time slice early. An operation must use the token, so that a revoke takes effect with
+    /// its `done`.
     pub fn end_time_slice(&mut self, object: ObjectId) {
-        self.objects.get_mut(&object).filter(|e| e.used()).into_iter().for_each(|e| e.time_slice = None);
+        self.objects
+            .get_mut(&object)
+            .filter(|e| e.used())
+            .into_iter()
+            .for_each(|e| e.time_slice = None);
     }
 
     /// The shell's answer to `Event::TimeSlice`, once the time `until` has come.
     pub fn check_time_slice(&mut self, object: ObjectId, until: Instant, out: &mut Out) {
         self.pass_time(until);
-        if let Some(time_slice) = self.objects.get_mut(&object).and_then(|e| e.time_slice.as_mut()) {
+        if let Some(time_slice) = self
+            .objects
+            .get_mut(&object)
+            .and_then(|e| e.time_slice.as_mut())
+        {
             time_slice.has_timer = false;
             self.poll(object, out);
         }
@@ -441,9 +498,14 @@ impl Holder {
         self.zombies > 0
     }
 
-    /// Whether another node has had the object open since before this node got the token. `None` if that is not known yet.
+    /// Whether another node has had the object open since before this node got the token. `None` if
+    /// that is not known yet.
     pub fn open_elsewhere(&self, object: ObjectId) -> Option<bool> {
-        let is_doubtful = || self.membership.master(object).is_some_and(|(master, _)| self.doubts.contains(&master));
+        let is_doubtful = || {
+            self.membership
+                .master(object)
+                .is_some_and(|(master, _)| self.doubts.contains(&master))
+        };
         match self.objects.get(&object).is_some_and(|e| e.open_elsewhere) {
             false if !self.doubts.is_empty() && is_doubtful() => None,
             known => Some(known),
@@ -455,13 +517,19 @@ impl Holder {
         self.doubts.is_empty()
     }
 
-    /// Takes all of `wants` if that needs neither a message nor a wait. `wants` must be sorted, without duplicates.
+    /// Takes all of `wants` if that needs neither a message nor a wait. `wants` must be sorted,
+    /// without duplicates.
     pub fn try_acquire(&mut self, wants: &[(ObjectId, Mode)]) -> bool {
         if self.zombies > 0 {
             return false;
         }
-        let free = |e: &Entry, mode| e.fits(mode) && e.queue.is_empty() && e.revoking().is_none() && e.flushing.is_none();
-        if !wants.iter().all(|(o, m)| self.objects.get(o).is_some_and(|e| free(e, *m))) {
+        let free = |e: &Entry, mode| {
+            e.fits(mode) && e.queue.is_empty() && e.revoking().is_none() && e.flushing.is_none()
+        };
+        if !wants
+            .iter()
+            .all(|(o, m)| self.objects.get(o).is_some_and(|e| free(e, *m)))
+        {
             return false;
         }
         for (object, mode) in wants {
@@ -478,18 +546,23 @@ impl Holder {
         self.next_waiter += 1;
         let waiter = WaiterId(self.next_waiter);
         self.idle.pop(&object);
-        self.objects.entry(object).or_default().queue.push_back((waiter, mode));
+        self.objects
+            .entry(object)
+            .or_default()
+            .queue
+            .push_back((waiter, mode));
         self.poll(object, out);
         waiter
     }
 
-    /// Prefetches tokens of inodes that operations will need soon. Nothing uses them yet, so this node gives them up at once if
-    /// another one wants them.
+    /// Prefetches tokens of inodes that operations will need soon. Nothing uses them yet, so this
+    /// node gives them up at once if another one wants them.
     pub fn ask_ahead(&mut self, wants: &[(ObjectId, Mode)], out: &mut Out) {
         self.ask_early(wants, true, out);
     }
 
-    /// Asks for all inodes of an operation at once. The operation then waits for one after the other.
+    /// Asks for all inodes of an operation at once. The operation then waits for one after the
+    /// other.
     pub fn ask_together(&mut self, wants: &[(ObjectId, Mode)], out: &mut Out) {
         self.ask_early(wants, false, out);
     }
@@ -522,7 +595,9 @@ impl Holder {
     /// Ends the use of a token by an operation.
     pub fn done(&mut self, generation: u64, object: ObjectId, mode: Mode, out: &mut Out) {
         if generation != self.generation {
-            self.zombies = self.zombies.saturating_sub(is_for_operations(object).into());
+            self.zombies = self
+                .zombies
+                .saturating_sub(is_for_operations(object).into());
             if self.zombies == 0 {
                 self.poll_all(out);
             }
@@ -546,9 +621,10 @@ impl Holder {
         self.idle.pop(&object);
         self.written.end(object);
         let leased = match object {
-            ObjectId::Inode(packed) => {
-                self.objects.get(&region_of(BlockNo::unpack(packed))).is_some_and(|r| r.held == Some(Mode::Exclusive))
-            }
+            ObjectId::Inode(packed) => self
+                .objects
+                .get(&region_of(BlockNo::unpack(packed)))
+                .is_some_and(|r| r.held == Some(Mode::Exclusive)),
             _ => false,
         };
         let e = self.objects.entry(object).or_default();
@@ -566,13 +642,21 @@ impl Holder {
         }
     }
 
-    /// Asks for the lease of a region. `Event::Leased` or `Event::Denied` follows. If the region is already held, this
-    /// updates the list of its busy blocks.
+    /// Asks for the lease of a region. `Event::Leased` or `Event::Denied` follows. If the region is
+    /// already held, this updates the list of its busy blocks.
     pub fn lease(&mut self, region: ObjectId, steal: bool, out: &mut Out) {
         let e = self.objects.entry(region).or_default();
         if e.asked.is_none() {
             (e.asked, e.steal) = (Some(Mode::Exclusive), steal);
-            self.send(region, Msg::Request { object: region, mode: Mode::Exclusive, steal }, out);
+            self.send(
+                region,
+                Msg::Request {
+                    object: region,
+                    mode: Mode::Exclusive,
+                    steal,
+                },
+                out,
+            );
         }
     }
 
@@ -586,9 +670,12 @@ impl Holder {
         }
     }
 
-    /// Drops an unused exclusive token at once, because its inode no longer exists. Nothing of the inode may be dirty.
+    /// Drops an unused exclusive token at once, because its inode no longer exists. Nothing of the
+    /// inode may be dirty.
     pub fn forget(&mut self, object: ObjectId, out: &mut Out) -> Forgotten {
-        let Some(e) = self.objects.get(&object) else { return Forgotten::Absent };
+        let Some(e) = self.objects.get(&object) else {
+            return Forgotten::Absent;
+        };
         if !e.is_quiet() || e.held != Some(Mode::Exclusive) {
             return Forgotten::Kept;
         }
@@ -607,7 +694,11 @@ impl Holder {
 
     /// Sets whether the node has the object open.
     pub fn set_open(&mut self, object: ObjectId, open: bool, out: &mut Out) {
-        let changed = if open { self.opens.insert(object) } else { self.opens.remove(&object) };
+        let changed = if open {
+            self.opens.insert(object)
+        } else {
+            self.opens.remove(&object)
+        };
         if changed && self.held(object).is_none() {
             self.send(object, Msg::Open { object, open }, out);
         }
@@ -616,7 +707,13 @@ impl Holder {
     /// Releases a block that was handed over as reserved. It is durable, or no longer wanted.
     pub fn unreserve(&mut self, block: BlockNo, out: &mut Out) {
         if self.reserved.remove(&block) {
-            self.send(region_of(block), Msg::Unreserve { blocks: vec![block] }, out);
+            self.send(
+                region_of(block),
+                Msg::Unreserve {
+                    blocks: vec![block],
+                },
+                out,
+            );
         }
     }
 
@@ -634,41 +731,70 @@ impl Holder {
             Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
                 self.carried = Some(((object, seq), msg.into_structures()));
             }
-            Msg::Missed { object, seq, missed } => self.missed = Some(((object, seq), missed)),
-            Msg::Grant { object, mode, seq, open_elsewhere, busy } => {
+            Msg::Missed {
+                object,
+                seq,
+                missed,
+            } => self.missed = Some(((object, seq), missed)),
+            Msg::Grant {
+                object,
+                mode,
+                seq,
+                open_elsewhere,
+                busy,
+            } => {
                 self.follow_changes(object, mode, seq, out);
-                out.events
-                    .extend(carried.filter(|(of, _)| *of == (object, seq)).map(|(_, blocks)| Event::Carried { object, blocks }));
+                out.events.extend(
+                    carried
+                        .filter(|(of, _)| *of == (object, seq))
+                        .map(|(_, blocks)| Event::Carried { object, blocks }),
+                );
                 let e = self.objects.entry(object).or_default();
                 if e.held.is_none() {
                     self.held_count += 1;
                 }
                 let asked = e.asked;
-                (e.held, e.seq, e.asked, e.open_elsewhere) = (Some(mode), seq, None, open_elsewhere);
-                (e.untold, e.is_wanted, e.has_reader, e.has_use, e.operations) = (false, false, false, false, 0);
+                (e.held, e.seq, e.asked, e.open_elsewhere) =
+                    (Some(mode), seq, None, open_elsewhere);
+                (e.untold, e.is_wanted, e.has_reader, e.has_use, e.operations) =
+                    (false, false, false, false, 0);
                 e.revoke = None; // it was for an older grant, and the master has decided otherwise
                 e.owed = !e.queue.is_empty();
                 if mode == Mode::Exclusive {
                     self.changed.pop(&object);
                 }
-                let has_time_slice = e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
+                let has_time_slice =
+                    e.owed || matches!(object, ObjectId::Inode(_)) && !e.is_prefetched;
                 let awaited = self.now.since(e.asked_at);
-                e.time_slice = has_time_slice
-                    .then(|| Box::new(TimeSlice::begin(self.now, self.time_slices, awaited, asked == Some(Mode::Exclusive))));
+                e.time_slice = has_time_slice.then(|| {
+                    Box::new(TimeSlice::begin(
+                        self.now,
+                        self.time_slices,
+                        awaited,
+                        asked == Some(Mode::Exclusive),
+                    ))
+                });
                 match object {
                     ObjectId::Region(mirror, region) => {
                         // Inodes that this node wants or holds must not be allocated either.
-                        let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
+                        let first =
+                            BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
                         let last = first + u64::from(REGION_BLOCKS - 1);
                         let mut busy: BTreeSet<u32> = busy.into_iter().collect();
-                        for (o, e) in self.objects.range(ObjectId::Inode(first)..=ObjectId::Inode(last)) {
+                        for (o, e) in self
+                            .objects
+                            .range(ObjectId::Inode(first)..=ObjectId::Inode(last))
+                        {
                             if let ObjectId::Inode(p) = o
                                 && (e.held.is_some() || e.asked.is_some() || !e.queue.is_empty())
                             {
                                 busy.insert(BlockNo::unpack(*p).index);
                             }
                         }
-                        out.events.push(Event::Leased { region: object, busy: busy.into_iter().collect() });
+                        out.events.push(Event::Leased {
+                            region: object,
+                            busy: busy.into_iter().collect(),
+                        });
                     }
                     ObjectId::Inode(p) if self.held(region_of(BlockNo::unpack(p))).is_some() => {
                         out.events.push(Event::Known { object });
@@ -687,7 +813,11 @@ impl Holder {
                 }
             }
             Msg::ReaderWaits { object, seq } => {
-                if let Some(e) = self.objects.get_mut(&object).filter(|e| e.held.is_some() && e.seq <= seq) {
+                if let Some(e) = self
+                    .objects
+                    .get_mut(&object)
+                    .filter(|e| e.held.is_some() && e.seq <= seq)
+                {
                     e.has_reader = true;
                     self.poll(object, out);
                 }
@@ -700,10 +830,14 @@ impl Holder {
                 }
             }
             Msg::Revoke { object, seq, keep } => {
-                let known = self.objects.get(&object).is_some_and(|e| e.held.is_some() || e.flushing.is_some());
+                let known = self
+                    .objects
+                    .get(&object)
+                    .is_some_and(|e| e.held.is_some() || e.flushing.is_some());
                 if let ObjectId::Inode(p) = object
                     && !known
-                    && (self.held(region_of(BlockNo::unpack(p))).is_some() || self.reserved.contains(&BlockNo::unpack(p)))
+                    && (self.held(region_of(BlockNo::unpack(p))).is_some()
+                        || self.reserved.contains(&BlockNo::unpack(p)))
                 {
                     out.events.push(Event::Unknown { object, seq, keep });
                 } else {
@@ -716,12 +850,20 @@ impl Holder {
 
     /// Tells the shell what has changed before a grant, and begins to note what changes under it.
     fn follow_changes(&mut self, object: ObjectId, mode: Mode, seq: u64, out: &mut Out) {
-        let missed = self.missed.take().filter(|(of, _)| *of == (object, seq)).map(|(_, missed)| missed);
+        let missed = self
+            .missed
+            .take()
+            .filter(|(of, _)| *of == (object, seq))
+            .map(|(_, missed)| missed);
         if self.level < Level::SHARING || !matches!(object, ObjectId::Inode(_)) {
             return;
         }
         let before = self.held(object);
-        out.events.extend(before.is_none().then_some(Event::Granted { object, missed }));
+        out.events.extend(
+            before
+                .is_none()
+                .then_some(Event::Granted { object, missed }),
+        );
         if mode == Mode::Exclusive && before < Some(mode) {
             self.written.begin(object);
         } else {
@@ -759,21 +901,34 @@ impl Holder {
                 self.poll(object, out);
             }
             _ => {
-                out.events.extend((self.level >= Level::SHARING).then_some(Event::Disclaimed { object }));
+                out.events
+                    .extend((self.level >= Level::SHARING).then_some(Event::Disclaimed { object }));
                 self.send_release(object, seq, None, Vec::new(), out);
             }
         }
     }
 
-    /// Ends the handling of `Event::Revoke`, after the shell has flushed. For a region, `reserved` has the blocks that
-    /// are allocated here and not durable yet.
-    pub fn flushed(&mut self, generation: u64, object: ObjectId, reserved: Vec<u32>, out: &mut Out) {
+    /// Ends the handling of `Event::Revoke`, after the shell has flushed. For a region, `reserved`
+    /// has the blocks that are allocated here and not durable yet.
+    pub fn flushed(
+        &mut self,
+        generation: u64,
+        object: ObjectId,
+        reserved: Vec<u32>,
+        out: &mut Out,
+    ) {
         self.end_revoke(generation, object, reserved, Vec::new(), out);
     }
 
-    /// Like `flushed`, with some of the object's structures for the next holder. If the whole token has left for
-    /// another node, returns the number under which the object's blocks may sleep.
-    pub fn flushed_with(&mut self, generation: u64, object: ObjectId, blocks: Structures, out: &mut Out) -> Option<u64> {
+    /// Like `flushed`, with some of the object's structures for the next holder. If the whole token
+    /// has left for another node, returns the number under which the object's blocks may sleep.
+    pub fn flushed_with(
+        &mut self,
+        generation: u64,
+        object: ObjectId,
+        blocks: Structures,
+        out: &mut Out,
+    ) -> Option<u64> {
         self.end_revoke(generation, object, Vec::new(), blocks, out)
     }
 
@@ -785,9 +940,13 @@ impl Holder {
         blocks: Structures,
         out: &mut Out,
     ) -> Option<u64> {
-        let e = self.objects.get_mut(&object).filter(|_| generation == self.generation)?;
+        let e = self
+            .objects
+            .get_mut(&object)
+            .filter(|_| generation == self.generation)?;
         let (done, mut asleep) = (e.flushing.take()?, None);
-        // A new master may demand more than the previous one. Then the shell must drop that as well, before it is given up.
+        // A new master may demand more than the previous one. Then the shell must drop that as
+        // well, before it is given up.
         if let Some(keep) = e.revoke.filter(|keep| done <= *keep) {
             e.revoke = None;
             (e.time_slice, e.is_stamped) = (None, false);
@@ -800,15 +959,32 @@ impl Holder {
             let (seq, held, untold, is_wanted) = (e.seq, e.held, e.untold, e.is_wanted);
             asleep = (is_wanted && held.is_none() && self.level >= Level::SHARING).then_some(seq);
             if let Some(changes) = self.written.end(object).filter(|_| is_wanted) {
-                self.send(object, Msg::Changed { object, seq, changes }, out);
+                self.send(
+                    object,
+                    Msg::Changed {
+                        object,
+                        seq,
+                        changes,
+                    },
+                    out,
+                );
             }
-            // If the master does not know of the token, it need not learn of its release. It asks if it must know.
+            // If the master does not know of the token, it need not learn of its release. It asks
+            // if it must know.
             if was.is_some() && (!untold || self.opens.contains(&object)) {
                 if let Some(carried) = Msg::carrying(object, seq, true, blocks) {
                     self.send(object, carried, out);
                 }
                 if yields && held.is_none() {
-                    self.send(object, Msg::Yield { object, seq, open: self.opens.contains(&object) }, out);
+                    self.send(
+                        object,
+                        Msg::Yield {
+                            object,
+                            seq,
+                            open: self.opens.contains(&object),
+                        },
+                        out,
+                    );
                 } else {
                     self.send_release(object, seq, held, reserved, out);
                 }
@@ -818,26 +994,56 @@ impl Holder {
         asleep
     }
 
-    fn send_release(&mut self, object: ObjectId, seq: u64, keep: Option<Mode>, reserved: Vec<u32>, out: &mut Out) {
+    fn send_release(
+        &mut self,
+        object: ObjectId,
+        seq: u64,
+        keep: Option<Mode>,
+        reserved: Vec<u32>,
+        out: &mut Out,
+    ) {
         let mut adopted = Vec::new();
         if let (ObjectId::Region(mirror, region), None) = (object, keep) {
             let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
             let last = first + u64::from(REGION_BLOCKS - 1);
-            for (o, e) in self.objects.range_mut(ObjectId::Inode(first)..=ObjectId::Inode(last)) {
+            for (o, e) in self
+                .objects
+                .range_mut(ObjectId::Inode(first)..=ObjectId::Inode(last))
+            {
                 if let Some(mode) = e.held
                     && std::mem::take(&mut e.untold)
                 {
-                    adopted.push(Asserted { object: *o, mode, seq: 0 });
+                    adopted.push(Asserted {
+                        object: *o,
+                        mode,
+                        seq: 0,
+                    });
                 }
             }
-            self.reserved.extend(reserved.iter().map(|i| BlockNo::new(cluster::MirrorId(mirror), *i)));
+            self.reserved.extend(
+                reserved
+                    .iter()
+                    .map(|i| BlockNo::new(cluster::MirrorId(mirror), *i)),
+            );
         }
         let open = self.opens.contains(&object);
-        self.send(object, Msg::Release { object, seq, keep, open, adopted, reserved }, out);
+        self.send(
+            object,
+            Msg::Release {
+                object,
+                seq,
+                keep,
+                open,
+                adopted,
+                reserved,
+            },
+            out,
+        );
     }
 
     fn send(&mut self, object: ObjectId, msg: Msg, out: &mut Out) {
-        if self.unasserted.as_ref().is_some_and(|h| h.moved(object)) && !matches!(msg, Msg::Request { .. } | Msg::Prefetch { .. })
+        if self.unasserted.as_ref().is_some_and(|h| h.moved(object))
+            && !matches!(msg, Msg::Request { .. } | Msg::Prefetch { .. })
         {
             return;
         }
@@ -849,9 +1055,16 @@ impl Holder {
     /// Advances one object as far as possible.
     fn poll(&mut self, object: ObjectId, out: &mut Out) {
         self.advance(object, out);
-        let is_awaited = self.objects.get(&object).is_some_and(|e| !e.queue.is_empty());
+        let is_awaited = self
+            .objects
+            .get(&object)
+            .is_some_and(|e| !e.queue.is_empty());
         for kept in self.waits.set(object, is_awaited) {
-            if let Some(time_slice) = self.objects.get_mut(&kept).and_then(|e| e.time_slice.as_mut()) {
+            if let Some(time_slice) = self
+                .objects
+                .get_mut(&kept)
+                .and_then(|e| e.time_slice.as_mut())
+            {
                 time_slice.resume(self.now);
                 self.poll(kept, out);
             }
@@ -859,11 +1072,14 @@ impl Holder {
     }
 
     fn advance(&mut self, object: ObjectId, out: &mut Out) {
-        let Some(e) = self.objects.get_mut(&object) else { return };
+        let Some(e) = self.objects.get_mut(&object) else {
+            return;
+        };
         let is_sharing = self.level >= Level::SHARING;
         let is_kept = e.has_writers_time_slice() && e.revoke.is_some() && self.waits.keeps(object);
         out.events.extend(
-            e.advance_time_slice(self.now, self.time_slices, is_sharing, is_kept).map(|until| Event::TimeSlice { object, until }),
+            e.advance_time_slice(self.now, self.time_slices, is_sharing, is_kept)
+                .map(|until| Event::TimeSlice { object, until }),
         );
         let mut ask = None;
         if self.zombies == 0 {
@@ -879,7 +1095,11 @@ impl Holder {
                         _ if e.held > keep => {
                             let keep = keep.filter(|_| !e.yields());
                             (e.owed, e.revoke, e.flushing) = (false, Some(keep), Some(keep));
-                            out.events.push(Event::Revoke { object, keep, generation: self.generation });
+                            out.events.push(Event::Revoke {
+                                object,
+                                keep,
+                                generation: self.generation,
+                            });
                         }
                         _ => {
                             e.owed = false;
@@ -906,7 +1126,9 @@ impl Holder {
             }
         }
         // A revoke or a grant makes a prefetch pointless.
-        e.ahead = e.ahead.filter(|mode| e.held < Some(*mode) && e.asked.is_none() && e.revoke.is_none() && self.zombies == 0);
+        e.ahead = e.ahead.filter(|mode| {
+            e.held < Some(*mode) && e.asked.is_none() && e.revoke.is_none() && self.zombies == 0
+        });
         let is_prefetch = ask.is_none() && e.is_prefetched;
         let ask = ask.max(e.ahead);
         if let (Some(_), ObjectId::Inode(p)) = (ask, object) {
@@ -921,13 +1143,23 @@ impl Holder {
                 return;
             }
         }
-        let Some(e) = self.objects.get_mut(&object) else { return };
+        let Some(e) = self.objects.get_mut(&object) else {
+            return;
+        };
         if let Some(mode) = ask {
-            let mode = if !is_prefetch && self.changed.contains(&object) { Mode::Exclusive } else { mode };
+            let mode = if !is_prefetch && self.changed.contains(&object) {
+                Mode::Exclusive
+            } else {
+                mode
+            };
             (e.asked, e.asked_at, e.steal, e.ahead) = (Some(mode), self.now, true, None);
             let request = match mode {
                 Mode::Shared if is_prefetch && is_sharing => Msg::Prefetch { object },
-                _ => Msg::Request { object, mode, steal: true },
+                _ => Msg::Request {
+                    object,
+                    mode,
+                    steal: true,
+                },
             };
             self.send(object, request, out);
             return;
@@ -955,7 +1187,11 @@ impl Holder {
 
     /// All objects held, for a shutdown.
     pub fn all_held(&self) -> Vec<ObjectId> {
-        self.objects.iter().filter(|(_, e)| e.held.is_some()).map(|(o, _)| *o).collect()
+        self.objects
+            .iter()
+            .filter(|(_, e)| e.held.is_some())
+            .map(|(o, _)| *o)
+            .collect()
     }
 
     /// Panics if an invariant is broken.
@@ -963,11 +1199,23 @@ impl Holder {
         let mut held = 0;
         for (object, e) in &self.objects {
             held += usize::from(e.held.is_some());
-            assert!(!(e.writer && e.held != Some(Mode::Exclusive)), "{object:?}: writer without token: {e:?}");
-            assert!(!(e.readers > 0 && e.held.is_none()), "{object:?}: reader without token: {e:?}");
-            assert!(!(e.flushing.is_some() && e.used()), "{object:?}: used while it is given up: {e:?}");
+            assert!(
+                !(e.writer && e.held != Some(Mode::Exclusive)),
+                "{object:?}: writer without token: {e:?}"
+            );
+            assert!(
+                !(e.readers > 0 && e.held.is_none()),
+                "{object:?}: reader without token: {e:?}"
+            );
+            assert!(
+                !(e.flushing.is_some() && e.used()),
+                "{object:?}: used while it is given up: {e:?}"
+            );
             let idle = self.idle.contains(object);
-            assert!(!(idle && (e.used() || e.held.is_none())), "{object:?}: wrongly idle: {e:?}");
+            assert!(
+                !(idle && (e.used() || e.held.is_none())),
+                "{object:?}: wrongly idle: {e:?}"
+            );
         }
         assert_eq!(held, self.held_count, "count of tokens held");
     }

@@ -1,26 +1,31 @@
-//! The token master of the objects that hash to this node. It knows the holders of an object, the waiting requests, and
-//! the nodes that have it open.
+//! The token master of the objects that hash to this node. It knows the holders of an object, the
+//! waiting requests, and the nodes that have it open.
 //!
 //! Invariants:
 //! - At most one node holds an object exclusively, and then no other node holds it at all.
-//! - Requests for an object are granted in arrival order. If a request needs other nodes to give up the
-//!   token, each of them is asked once per request.
-//! - From `Level::SHARING` on, an exclusive holder learns that a reader waits, wherever that one is in the queue.
-//! - Nothing is granted before the mirrors have recovered. An object that moved to this node in this epoch is granted
-//!   only after every member has asserted what it holds.
-//! - A node that holds an object exclusively learns whether another node has it open. The grant says so. A node that was cut off
-//!   may report its open files only after the grant. The master then sends `Opened`.
+//! - Requests for an object are granted in arrival order. If a request needs other nodes to give up
+//!   the token, each of them is asked once per request.
+//! - From `Level::SHARING` on, an exclusive holder learns that a reader waits, wherever that one is
+//!   in the queue.
+//! - Nothing is granted before the mirrors have recovered. An object that moved to this node in
+//!   this epoch is granted only after every member has asserted what it holds.
+//! - A node that holds an object exclusively learns whether another node has it open. The grant
+//!   says so. A node that was cut off may report its open files only after the grant. The master
+//!   then sends `Opened`.
 //! - When all members have asserted what they have open, all of them learn that (`OpensKnown`).
-//! - The master does not know what the lessee of a region does with the region's inodes until it asks. It presumes that
-//!   the lessee holds every unknown inode.
-//! - The master knows what former holders have missed only within one epoch, and only while some node holds or awaits the token.
-//!   No node can adopt the object meanwhile.
+//! - The master does not know what the lessee of a region does with the region's inodes until it
+//!   asks. It presumes that the lessee holds every unknown inode.
+//! - The master knows what former holders have missed only within one epoch, and only while some
+//!   node holds or awaits the token. No node can adopt the object meanwhile.
 //!
-//! Excludes: delivery (`cluster::link`), the flush before a token is given up (`holder` and the shell).
+//! Excludes: delivery (`cluster::link`), the flush before a token is given up (`holder` and the
+//! shell).
 
 use crate::api::{Mode, ObjectId};
 use crate::tokens::changes::Sleepers;
-use crate::tokens::message::{Asserted, History, Membership, Msg, Structures, by_region, region_of};
+use crate::tokens::message::{
+    Asserted, History, Membership, Msg, Structures, by_region, region_of,
+};
 use cluster::config::Level;
 use cluster::{BlockNo, NodeId, VecMap, VecSet};
 use mirror::REGION_BLOCKS;
@@ -41,7 +46,12 @@ struct Held {
 
 impl Held {
     fn new(mode: Mode, seq: u64) -> Held {
-        Held { mode, seq, revoking: false, knows_reader: false }
+        Held {
+            mode,
+            seq,
+            revoking: false,
+            knows_reader: false,
+        }
     }
 }
 
@@ -91,13 +101,15 @@ impl Holders {
     }
 }
 
-/// The state of one object. There may be hundreds of thousands of objects, and most have a holder and nothing else.
+/// The state of one object. There may be hundreds of thousands of objects, and most have a holder
+/// and nothing else.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Entry {
     holders: Holders,
     /// `None` if it would be empty.
     wanted: Option<Box<Wanted>>,
-    /// Whether the node that might have adopted the object was asked since the object was last unknown.
+    /// Whether the node that might have adopted the object was asked since the object was last
+    /// unknown.
     asked: bool,
 }
 
@@ -123,7 +135,11 @@ impl Entry {
 
     /// Notifies the exclusive holder if another node has the object open.
     fn tell_open(&self, object: ObjectId, out: &mut Sends) {
-        if let Some((holder, _)) = self.holders.0.iter().find(|(_, h)| h.mode == Mode::Exclusive)
+        if let Some((holder, _)) = self
+            .holders
+            .0
+            .iter()
+            .find(|(_, h)| h.mode == Mode::Exclusive)
             && self.opens().any(|n| n != *holder)
         {
             out.push((*holder, Msg::Opened { object }));
@@ -157,7 +173,8 @@ struct Parts {
 #[derive(Clone, Debug, Default)]
 pub struct Master {
     objects: BTreeMap<ObjectId, Entry>,
-    /// Blocks (packed) that a node has allocated and not written yet, although it no longer holds their region.
+    /// Blocks (packed) that a node has allocated and not written yet, although it no longer holds
+    /// their region.
     reserved: BTreeMap<u64, NodeId>,
     seq: u64,
     me: NodeId,
@@ -170,7 +187,8 @@ pub struct Master {
     parts: VecMap<NodeId, Parts>,
     /// How often a node (the first) had to wait until another one gave up a token.
     waits: VecMap<(NodeId, NodeId), u64>,
-    /// Number of the last grant when a node was asked to assert everything. The node's reply may not include later grants.
+    /// Number of the last grant when a node was asked to assert everything. The node's reply may
+    /// not include later grants.
     asked_at: VecMap<NodeId, u64>,
     /// The last message, if it was `Carried`.
     carried: Option<Carried>,
@@ -192,8 +210,10 @@ impl Master {
     /// Begins a new epoch. `history` ends with `membership`.
     pub fn epoch(&mut self, me: NodeId, membership: &Membership, history: &History) {
         let old = std::mem::replace(&mut self.membership, membership.clone());
-        let alive = |n: &NodeId| old.up.get(n) == membership.up.get(n) && membership.up.contains_key(n);
-        let mut mine = by_region(|o| !history.moved(o) && membership.master(o).is_some_and(|(n, _)| n == me));
+        let alive =
+            |n: &NodeId| old.up.get(n) == membership.up.get(n) && membership.up.contains_key(n);
+        let mut mine =
+            by_region(|o| !history.moved(o) && membership.master(o).is_some_and(|(n, _)| n == me));
         self.objects.retain(|object, e| {
             if !mine(*object) {
                 return false;
@@ -206,7 +226,8 @@ impl Master {
             e.asked &= !(e.holders.0.is_empty() && e.queue().next().is_none());
             !e.is_empty()
         });
-        self.reserved.retain(|block, n| alive(n) && mine(ObjectId::Inode(*block)));
+        self.reserved
+            .retain(|block, n| alive(n) && mine(ObjectId::Inode(*block)));
         self.me = me;
         self.history = history.clone();
         self.mirrors_recovered = false;
@@ -217,7 +238,8 @@ impl Master {
         self.sleepers = Sleepers::default();
     }
 
-    /// Records that the mirrors have recovered in this epoch. Objects that did not move may be granted from now on.
+    /// Records that the mirrors have recovered in this epoch. Objects that did not move may be
+    /// granted from now on.
     pub fn mirrors_recovered(&mut self, out: &mut Sends) {
         if !self.mirrors_recovered {
             self.mirrors_recovered = true;
@@ -234,16 +256,43 @@ impl Master {
     pub fn receive(&mut self, from: NodeId, msg: Msg, out: &mut Sends) {
         let carried = self.carried.take();
         match msg {
-            Msg::Request { object, mode, steal } => {
-                self.request(object, Waiting { node: from, mode, steal, is_prefetch: false }, out)
-            }
+            Msg::Request {
+                object,
+                mode,
+                steal,
+            } => self.request(
+                object,
+                Waiting {
+                    node: from,
+                    mode,
+                    steal,
+                    is_prefetch: false,
+                },
+                out,
+            ),
             Msg::Prefetch { object } => {
-                self.request(object, Waiting { node: from, mode: Mode::Shared, steal: true, is_prefetch: true }, out);
+                self.request(
+                    object,
+                    Waiting {
+                        node: from,
+                        mode: Mode::Shared,
+                        steal: true,
+                        is_prefetch: true,
+                    },
+                    out,
+                );
             }
             Msg::Carried { object, seq, .. } | Msg::CarriedMany { object, seq, .. } => {
                 self.carried = Some(((from, object, seq), msg.into_structures()));
             }
-            Msg::Release { object, seq, keep, open, adopted, reserved } => {
+            Msg::Release {
+                object,
+                seq,
+                keep,
+                open,
+                adopted,
+                reserved,
+            } => {
                 let blocks = self.carried_by(from, object, seq, carried);
                 self.release(from, object, seq, keep, open);
                 for a in adopted {
@@ -251,20 +300,31 @@ impl Master {
                 }
                 if let ObjectId::Region(mirror, _) = object {
                     let packed = |i: &u32| BlockNo::new(cluster::MirrorId(mirror), *i).pack();
-                    self.reserved.extend(reserved.iter().map(|i| (packed(i), from)));
+                    self.reserved
+                        .extend(reserved.iter().map(|i| (packed(i), from)));
                 }
                 self.pass_on(object, &blocks, out);
             }
             Msg::Yield { object, seq, open } => {
                 let blocks = self.carried_by(from, object, seq, carried);
                 self.release(from, object, seq, None, open);
-                let unheld = self.objects.get_mut(&object).filter(|e| e.holders.0.is_empty());
-                if let Some(next) = unheld.and_then(|e| e.wanted.as_mut()?.queue.front_mut()).filter(|next| next.is_reader()) {
+                let unheld = self
+                    .objects
+                    .get_mut(&object)
+                    .filter(|e| e.holders.0.is_empty());
+                if let Some(next) = unheld
+                    .and_then(|e| e.wanted.as_mut()?.queue.front_mut())
+                    .filter(|next| next.is_reader())
+                {
                     next.mode = Mode::Exclusive;
                 }
                 self.pass_on(object, &blocks, out);
             }
-            Msg::Changed { object, seq, changes } => self.sleepers.reported(object, seq, &changes),
+            Msg::Changed {
+                object,
+                seq,
+                changes,
+            } => self.sleepers.reported(object, seq, &changes),
             Msg::Forget { object, seq, open } => {
                 self.release(from, object, seq, None, open);
                 self.pump(object, out);
@@ -273,7 +333,14 @@ impl Master {
                 }
             }
             Msg::Adopted { object } => {
-                self.register(from, Asserted { object, mode: Mode::Exclusive, seq: 0 });
+                self.register(
+                    from,
+                    Asserted {
+                        object,
+                        mode: Mode::Exclusive,
+                        seq: 0,
+                    },
+                );
             }
             Msg::Open { object, open } => {
                 self.set_open(from, object, open);
@@ -289,7 +356,14 @@ impl Master {
                     }
                 }
             }
-            Msg::Reassert { history, full, tokens, opens, reserved, last } => {
+            Msg::Reassert {
+                history,
+                full,
+                tokens,
+                opens,
+                reserved,
+                last,
+            } => {
                 let parts = self.parts.entry(from).or_default();
                 parts.tokens.extend(tokens);
                 parts.opens.extend(opens);
@@ -321,7 +395,8 @@ impl Master {
         }
     }
 
-    /// Called when all members have asserted what they have open. Notifies holders of opens that their grants omitted.
+    /// Called when all members have asserted what they have open. Notifies holders of opens that
+    /// their grants omitted.
     fn tell_opens(&self, out: &mut Sends) {
         for (object, e) in &self.objects {
             e.tell_open(*object, out);
@@ -329,10 +404,24 @@ impl Master {
         out.extend(self.membership.up.keys().map(|n| (*n, Msg::OpensKnown)));
     }
 
-    /// The blocks that have come with a release. While the sender has had this grant, no other node can have changed them.
-    fn carried_by(&self, from: NodeId, object: ObjectId, seq: u64, carried: Option<Carried>) -> Structures {
-        let is_held = self.objects.get(&object).and_then(|e| e.holders.get(from)).is_some_and(|held| held.seq == seq);
-        carried.filter(|(of, _)| *of == (from, object, seq) && is_held).map(|(_, blocks)| blocks).unwrap_or_default()
+    /// The blocks that have come with a release. While the sender has had this grant, no other node
+    /// can have changed them.
+    fn carried_by(
+        &self,
+        from: NodeId,
+        object: ObjectId,
+        seq: u64,
+        carried: Option<Carried>,
+    ) -> Structures {
+        let is_held = self
+            .objects
+            .get(&object)
+            .and_then(|e| e.holders.get(from))
+            .is_some_and(|held| held.seq == seq);
+        carried
+            .filter(|(of, _)| *of == (from, object, seq) && is_held)
+            .map(|(_, blocks)| blocks)
+            .unwrap_or_default()
     }
 
     /// Grants a token that was just released, together with the blocks that came with it.
@@ -341,7 +430,9 @@ impl Master {
         self.pump(object, &mut sends);
         for (to, msg) in sends {
             if let Msg::Grant { seq, .. } = msg {
-                out.extend(Msg::carrying(object, seq, false, blocks.clone()).map(|carried| (to, carried)));
+                out.extend(
+                    Msg::carrying(object, seq, false, blocks.clone()).map(|carried| (to, carried)),
+                );
             }
             out.push((to, msg));
         }
@@ -349,29 +440,53 @@ impl Master {
 
     fn request(&mut self, object: ObjectId, request: Waiting, out: &mut Sends) {
         // A request that is repeated after an epoch change keeps its place in the queue.
-        self.objects.entry(object).or_default().want(|wanted| match wanted.queue.iter_mut().find(|w| w.node == request.node) {
-            Some(w) => *w = request,
-            None => wanted.queue.push_back(request),
+        self.objects.entry(object).or_default().want(|wanted| {
+            match wanted.queue.iter_mut().find(|w| w.node == request.node) {
+                Some(w) => *w = request,
+                None => wanted.queue.push_back(request),
+            }
         });
         self.pump(object, out);
     }
 
-    /// The node that may have adopted an unknown object: the one that has reserved its block, or the lessee of its region.
+    /// The node that may have adopted an unknown object: the one that has reserved its block, or
+    /// the lessee of its region.
     fn presumed(&self, object: ObjectId) -> Option<NodeId> {
-        let ObjectId::Inode(packed) = object else { return None };
+        let ObjectId::Inode(packed) = object else {
+            return None;
+        };
         if let Some(node) = self.reserved.get(&packed) {
             return Some(*node);
         }
         let region = self.objects.get(&region_of(BlockNo::unpack(packed)))?;
-        region.holders.0.iter().find(|(_, h)| h.mode == Mode::Exclusive).map(|(n, _)| *n)
+        region
+            .holders
+            .0
+            .iter()
+            .find(|(_, h)| h.mode == Mode::Exclusive)
+            .map(|(n, _)| *n)
     }
 
-    fn release(&mut self, from: NodeId, object: ObjectId, seq: u64, keep: Option<Mode>, open: bool) {
-        if let Some(held) = self.objects.get_mut(&object).and_then(|e| e.holders.get_mut(from))
+    fn release(
+        &mut self,
+        from: NodeId,
+        object: ObjectId,
+        seq: u64,
+        keep: Option<Mode>,
+        open: bool,
+    ) {
+        if let Some(held) = self
+            .objects
+            .get_mut(&object)
+            .and_then(|e| e.holders.get_mut(from))
             && held.seq == seq
         {
             let was_revoked = std::mem::take(&mut held.revoking);
-            if was_revoked && keep.is_none() && self.level >= Level::SHARING && matches!(object, ObjectId::Inode(_)) {
+            if was_revoked
+                && keep.is_none()
+                && self.level >= Level::SHARING
+                && matches!(object, ObjectId::Inode(_))
+            {
                 self.sleepers.released(object, from, seq);
             }
             match keep {
@@ -402,7 +517,10 @@ impl Master {
     fn register(&mut self, from: NodeId, a: Asserted) {
         self.sleepers.forget(a.object);
         let entry = self.objects.entry(a.object).or_default();
-        let clash = entry.holders.0.iter().any(|(n, h)| *n != from && (h.mode == Mode::Exclusive || a.mode == Mode::Exclusive));
+        let clash =
+            entry.holders.0.iter().any(|(n, h)| {
+                *n != from && (h.mode == Mode::Exclusive || a.mode == Mode::Exclusive)
+            });
         debug_assert!(!clash, "{from} asserts {a:?} against {entry:?}");
         if clash {
             tracing::error!(node = %from, asserted = ?a, "refused a node's claim to a token that another node holds");
@@ -410,8 +528,8 @@ impl Master {
         }
         self.seq = self.seq.max(a.seq);
         match entry.holders.get_mut(from) {
-            // The report may be older than a grant that is in flight. Or a revoke is in flight with a number that this
-            // master has presumed, and the node will reply to that.
+            // The report may be older than a grant that is in flight. Or a revoke is in flight with
+            // a number that this master has presumed, and the node will reply to that.
             Some(held) if held.seq > a.seq => held.mode = held.mode.max(a.mode),
             Some(held) if held.seq == a.seq => held.mode = a.mode,
             _ => entry.holders.insert(from, Held::new(a.mode, a.seq)),
@@ -425,7 +543,8 @@ impl Master {
             let named: BTreeSet<ObjectId> = parts.tokens.iter().map(|a| a.object).collect();
             let opens: VecSet<ObjectId> = parts.opens.iter().copied().collect();
             for (object, e) in &mut self.objects {
-                if !named.contains(object) && e.holders.get(from).is_some_and(|h| h.seq <= asked_at) {
+                if !named.contains(object) && e.holders.get(from).is_some_and(|h| h.seq <= asked_at)
+                {
                     e.holders.remove(from);
                 }
                 if !opens.contains(object) {
@@ -443,22 +562,34 @@ impl Master {
         for object in parts.opens {
             self.set_open(from, object, true);
         }
-        self.reserved.extend(parts.reserved.iter().map(|b| (b.pack(), from)));
+        self.reserved
+            .extend(parts.reserved.iter().map(|b| (b.pack(), from)));
     }
 
     fn pump_all(&mut self, out: &mut Sends) {
-        let waiting: Vec<ObjectId> = self.objects.iter().filter(|(_, e)| e.queue().next().is_some()).map(|(o, _)| *o).collect();
+        let waiting: Vec<ObjectId> = self
+            .objects
+            .iter()
+            .filter(|(_, e)| e.queue().next().is_some())
+            .map(|(o, _)| *o)
+            .collect();
         for object in waiting {
             self.pump(object, out);
         }
     }
 
-    /// Grants as many requests as possible. For the first blocked request, revokes the conflicting tokens.
+    /// Grants as many requests as possible. For the first blocked request, revokes the conflicting
+    /// tokens.
     fn pump(&mut self, object: ObjectId, out: &mut Sends) {
-        let ready = self.mirrors_recovered && (self.awaiting.is_empty() || !self.history.moved(object));
+        let ready =
+            self.mirrors_recovered && (self.awaiting.is_empty() || !self.history.moved(object));
         while let Some(entry) = self.objects.get_mut(&object).filter(|_| ready) {
-            let Some(first) = entry.queue().next().copied() else { break };
-            let stands = |n: &NodeId, h: &Held| *n != first.node && (first.mode == Mode::Exclusive || h.mode == Mode::Exclusive);
+            let Some(first) = entry.queue().next().copied() else {
+                break;
+            };
+            let stands = |n: &NodeId, h: &Held| {
+                *n != first.node && (first.mode == Mode::Exclusive || h.mode == Mode::Exclusive)
+            };
             if entry.holders.0.iter().any(|(n, h)| stands(n, h)) {
                 if !first.steal {
                     entry.unwant(|wanted| {
@@ -468,14 +599,25 @@ impl Master {
                     continue;
                 }
                 let keep = (first.mode == Mode::Shared).then_some(Mode::Shared);
-                let has_reader = self.level >= Level::SHARING && entry.queue().any(Waiting::is_reader);
+                let has_reader =
+                    self.level >= Level::SHARING && entry.queue().any(Waiting::is_reader);
                 for (n, h) in entry.holders.0.iter_mut().filter(|(n, h)| stands(n, h)) {
-                    if has_reader && h.mode == Mode::Exclusive && !std::mem::replace(&mut h.knows_reader, true) {
+                    if has_reader
+                        && h.mode == Mode::Exclusive
+                        && !std::mem::replace(&mut h.knows_reader, true)
+                    {
                         out.push((*n, Msg::ReaderWaits { object, seq: h.seq }));
                     }
                     if !std::mem::replace(&mut h.revoking, true) {
                         *self.waits.entry((first.node, *n)).or_default() += 1;
-                        out.push((*n, Msg::Revoke { object, seq: h.seq, keep }));
+                        out.push((
+                            *n,
+                            Msg::Revoke {
+                                object,
+                                seq: h.seq,
+                                keep,
+                            },
+                        ));
                     }
                 }
                 break;
@@ -486,7 +628,11 @@ impl Master {
                     self.sleepers.forget(object);
                     self.seq += 1;
                     let held = Held::new(Mode::Exclusive, self.seq);
-                    self.objects.entry(object).or_default().holders.insert(node, held);
+                    self.objects
+                        .entry(object)
+                        .or_default()
+                        .holders
+                        .insert(node, held);
                 }
                 continue;
             }
@@ -494,28 +640,62 @@ impl Master {
                 wanted.queue.pop_front();
             });
             self.seq += 1;
-            // The node must not get a weaker token than the one it has, because it has not flushed for that.
-            let mode = entry.holders.get(first.node).map_or(first.mode, |h| h.mode.max(first.mode));
+            // The node must not get a weaker token than the one it has, because it has not flushed
+            // for that.
+            let mode = entry
+                .holders
+                .get(first.node)
+                .map_or(first.mode, |h| h.mode.max(first.mode));
             entry.holders.insert(first.node, Held::new(mode, self.seq));
             let open_elsewhere = entry.opens().any(|n| n != first.node);
-            let (busy, missed) = (self.busy(object), self.sleepers.granted(object, first.node, mode, self.seq));
-            out.extend(missed.map(|missed| (first.node, Msg::Missed { object, seq: self.seq, missed })));
-            out.push((first.node, Msg::Grant { object, mode, seq: self.seq, open_elsewhere, busy }));
+            let (busy, missed) = (
+                self.busy(object),
+                self.sleepers.granted(object, first.node, mode, self.seq),
+            );
+            out.extend(missed.map(|missed| {
+                (
+                    first.node,
+                    Msg::Missed {
+                        object,
+                        seq: self.seq,
+                        missed,
+                    },
+                )
+            }));
+            out.push((
+                first.node,
+                Msg::Grant {
+                    object,
+                    mode,
+                    seq: self.seq,
+                    open_elsewhere,
+                    busy,
+                },
+            ));
         }
         self.tidy(object);
     }
 
-    /// Blocks of a region that its new lessee must not allocate. Some node knows them as inodes, or has allocated them.
+    /// Blocks of a region that its new lessee must not allocate. Some node knows them as inodes, or
+    /// has allocated them.
     fn busy(&self, object: ObjectId) -> Vec<u32> {
-        let ObjectId::Region(mirror, region) = object else { return Vec::new() };
+        let ObjectId::Region(mirror, region) = object else {
+            return Vec::new();
+        };
         let first = BlockNo::new(cluster::MirrorId(mirror), region * REGION_BLOCKS).pack();
         let last = first + u64::from(REGION_BLOCKS - 1);
-        let inodes = self.objects.range(ObjectId::Inode(first)..=ObjectId::Inode(last)).filter_map(|(o, _)| match o {
-            ObjectId::Inode(p) => Some(*p),
-            _ => None,
-        });
+        let inodes = self
+            .objects
+            .range(ObjectId::Inode(first)..=ObjectId::Inode(last))
+            .filter_map(|(o, _)| match o {
+                ObjectId::Inode(p) => Some(*p),
+                _ => None,
+            });
         let reserved = self.reserved.range(first..=last).map(|(p, _)| *p);
-        let all: BTreeSet<u32> = inodes.chain(reserved).map(|p| BlockNo::unpack(p).index).collect();
+        let all: BTreeSet<u32> = inodes
+            .chain(reserved)
+            .map(|p| BlockNo::unpack(p).index)
+            .collect();
         all.into_iter().collect()
     }
 
@@ -539,13 +719,23 @@ impl Master {
 
     /// The nodes that hold an object's token.
     pub fn holders(&self, object: ObjectId) -> Vec<NodeId> {
-        self.objects.get(&object).into_iter().flat_map(|entry| &entry.holders.0).map(|(node, _)| *node).collect()
+        self.objects
+            .get(&object)
+            .into_iter()
+            .flat_map(|entry| &entry.holders.0)
+            .map(|(node, _)| *node)
+            .collect()
     }
 
     /// The regions that a node has leased from this master.
     pub fn regions_of(&self, node: NodeId) -> Vec<ObjectId> {
-        let regions = self.objects.range(ObjectId::Region(0, 0)..=ObjectId::Region(u32::MAX, u32::MAX));
-        regions.filter(|(_, entry)| entry.holders.get(node).is_some()).map(|(region, _)| *region).collect()
+        let regions = self
+            .objects
+            .range(ObjectId::Region(0, 0)..=ObjectId::Region(u32::MAX, u32::MAX));
+        regions
+            .filter(|(_, entry)| entry.holders.get(node).is_some())
+            .map(|(region, _)| *region)
+            .collect()
     }
 
     /// Number of objects that the master knows.
@@ -563,12 +753,27 @@ impl Master {
         for (object, e) in &self.objects {
             assert!(!e.is_empty(), "{object:?}: empty entry kept");
             if e.holders.0.iter().any(|(_, h)| h.mode == Mode::Exclusive) {
-                assert_eq!(e.holders.0.len(), 1, "{object:?}: exclusive token has other holders: {e:?}");
+                assert_eq!(
+                    e.holders.0.len(),
+                    1,
+                    "{object:?}: exclusive token has other holders: {e:?}"
+                );
             }
-            assert!(e.holders.0.is_sorted_by_key(|(n, _)| *n), "{object:?}: {e:?}");
+            assert!(
+                e.holders.0.is_sorted_by_key(|(n, _)| *n),
+                "{object:?}: {e:?}"
+            );
             let nodes: VecSet<NodeId> = e.queue().map(|w| w.node).collect();
-            assert_eq!(nodes.len(), e.queue().count(), "{object:?}: a node waits twice");
-            assert_eq!(self.membership.master(*object).map(|m| m.0), Some(self.me), "{object:?} is not this master's");
+            assert_eq!(
+                nodes.len(),
+                e.queue().count(),
+                "{object:?}: a node waits twice"
+            );
+            assert_eq!(
+                self.membership.master(*object).map(|m| m.0),
+                Some(self.me),
+                "{object:?} is not this master's"
+            );
         }
     }
 }
@@ -586,7 +791,10 @@ mod tests {
         };
         let (me, other) = (NodeId(1), NodeId(2));
         let (alone, both) = (members(1, &[1]), members(2, &[1, 2]));
-        let object = (0..).map(|n| ObjectId::Task(1, n)).find(|o| both.master(*o).is_some_and(|m| m.0 == me)).unwrap();
+        let object = (0..)
+            .map(|n| ObjectId::Task(1, n))
+            .find(|o| both.master(*o).is_some_and(|m| m.0 == me))
+            .unwrap();
         let mut history = History::default();
         history.push(alone);
         history.settle();
@@ -594,21 +802,67 @@ mod tests {
         let (mut master, mut out) = (Master::default(), Vec::new());
         master.epoch(me, &both, &history);
         master.mirrors_recovered(&mut out);
-        let request = |mode| Msg::Request { object, mode, steal: true };
-        let asserted = |history: Vec<Epoch>, full, seq| {
-            let tokens = vec![Asserted { object, mode: Mode::Shared, seq }];
-            Msg::Reassert { history, full, tokens, opens: Vec::new(), reserved: Vec::new(), last: true }
+        let request = |mode| Msg::Request {
+            object,
+            mode,
+            steal: true,
         };
-        // The node has joined in this epoch, and asserts what it has at that time. That does not include later grants.
+        let asserted = |history: Vec<Epoch>, full, seq| {
+            let tokens = vec![Asserted {
+                object,
+                mode: Mode::Shared,
+                seq,
+            }];
+            Msg::Reassert {
+                history,
+                full,
+                tokens,
+                opens: Vec::new(),
+                reserved: Vec::new(),
+                last: true,
+            }
+        };
+        // The node has joined in this epoch, and asserts what it has at that time. That does not
+        // include later grants.
         master.receive(other, request(Mode::Shared), &mut out);
-        let Some((_, Msg::Grant { seq, .. })) = out.pop() else { panic!("{out:?}") };
-        master.receive(other, asserted(vec![Epoch(0), Epoch(2)], false, seq), &mut out);
+        let Some((_, Msg::Grant { seq, .. })) = out.pop() else {
+            panic!("{out:?}")
+        };
+        master.receive(
+            other,
+            asserted(vec![Epoch(0), Epoch(2)], false, seq),
+            &mut out,
+        );
         assert_eq!(out.pop(), Some((other, Msg::ReassertAll)));
         master.receive(other, request(Mode::Exclusive), &mut out);
-        let Some((_, Msg::Grant { seq: newer, mode: Mode::Exclusive, .. })) = out.pop() else { panic!("{out:?}") };
-        master.receive(other, asserted(vec![Epoch(0), Epoch(2)], true, seq), &mut out);
+        let Some((
+            _,
+            Msg::Grant {
+                seq: newer,
+                mode: Mode::Exclusive,
+                ..
+            },
+        )) = out.pop()
+        else {
+            panic!("{out:?}")
+        };
+        master.receive(
+            other,
+            asserted(vec![Epoch(0), Epoch(2)], true, seq),
+            &mut out,
+        );
         master.receive(me, request(Mode::Shared), &mut out);
-        assert_eq!(out, [(other, Msg::Revoke { object, seq: newer, keep: Some(Mode::Shared) })]);
+        assert_eq!(
+            out,
+            [(
+                other,
+                Msg::Revoke {
+                    object,
+                    seq: newer,
+                    keep: Some(Mode::Shared)
+                }
+            )]
+        );
         master.check_invariants();
     }
 }

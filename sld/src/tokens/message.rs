@@ -1,7 +1,8 @@
 //! Token messages between nodes, and the choice of masters.
 //!
 //! Invariants:
-//! - Every envelope carries its sender's epoch and logical clock. The receiver witnesses the clock before it acts.
+//! - Every envelope carries its sender's epoch and logical clock. The receiver witnesses the clock
+//!   before it acts.
 //! - A message about an object passes only between a holder and the object's master in that epoch.
 //! - Masters depend only on the set of members that are up. So all members agree on them.
 //!
@@ -29,16 +30,19 @@ pub struct Asserted {
 /// A token message. Each variant says who sends it to whom.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Msg {
-    /// Holder to master: requests a token. Each node has at most one outstanding request per object.
+    /// Holder to master: requests a token. Each node has at most one outstanding request per
+    /// object.
     Request {
         /// The object whose token the node wants.
         object: ObjectId,
         /// The requested mode.
         mode: Mode,
-        /// Whether other nodes must give the token up. Otherwise the reply is `Denied` if they would have to.
+        /// Whether other nodes must give the token up. Otherwise the reply is `Denied` if they
+        /// would have to.
         steal: bool,
     },
-    /// Master to holder: denies a request, because another node has the token and `steal` was not set.
+    /// Master to holder: denies a request, because another node has the token and `steal` was not
+    /// set.
     Denied {
         /// The object of the denied request.
         object: ObjectId,
@@ -53,12 +57,13 @@ pub enum Msg {
         seq: u64,
         /// Whether another node has the object open.
         open_elsewhere: bool,
-        /// For a region: blocks that must not be allocated, as indexes within the mirror. Some node has a token on them
-        /// as inodes, or another node has allocated them and not written them yet.
+        /// For a region: blocks that must not be allocated, as indexes within the mirror. Some node
+        /// has a token on them as inodes, or another node has allocated them and not written them
+        /// yet.
         busy: Vec<u32>,
     },
-    /// Master to holder: the node must give up grant `seq`, down to `keep`. The lessee of a region also gets this for an
-    /// inode that it may have adopted, with a new number.
+    /// Master to holder: the node must give up grant `seq`, down to `keep`. The lessee of a region
+    /// also gets this for an inode that it may have adopted, with a new number.
     Revoke {
         /// The object whose token the master revokes.
         object: ObjectId,
@@ -82,8 +87,9 @@ pub enum Msg {
         /// For a region: blocks in it that this node has allocated and not written yet.
         reserved: Vec<u32>,
     },
-    /// Holder to master: gives up the token of an inode that no longer exists. The reply is `Forgotten` if no other node
-    /// has the token, waits for it, or has the inode open. Only then may the block become another inode without a request.
+    /// Holder to master: gives up the token of an inode that no longer exists. The reply is
+    /// `Forgotten` if no other node has the token, waits for it, or has the inode open. Only then
+    /// may the block become another inode without a request.
     Forget {
         /// The freed inode.
         object: ObjectId,
@@ -114,8 +120,8 @@ pub enum Msg {
         /// The blocks whose reservation ends.
         blocks: Vec<BlockNo>,
     },
-    /// Holder to new master, after an epoch change: the node's tokens on the objects that moved to this master. If
-    /// `full` is set, it covers all objects of the master. May come in parts.
+    /// Holder to new master, after an epoch change: the node's tokens on the objects that moved to
+    /// this master. If `full` is set, it covers all objects of the master. May come in parts.
     Reassert {
         /// The epochs that the sender used to determine which objects moved.
         history: Vec<Epoch>,
@@ -125,7 +131,8 @@ pub enum Msg {
         tokens: Vec<Asserted>,
         /// Objects that the node has open.
         opens: Vec<ObjectId>,
-        /// Blocks that the node has allocated and not written yet, in regions that it does not hold.
+        /// Blocks that the node has allocated and not written yet, in regions that it does not
+        /// hold.
         reserved: Vec<BlockNo>,
         /// Whether this is the last part.
         last: bool,
@@ -139,11 +146,12 @@ pub enum Msg {
         /// The open object, which the receiver held exclusively.
         object: ObjectId,
     },
-    /// Master to holder, once in an epoch: all members have reported to this master what they have open. Where that concerns
-    /// the receiver, `Opened` was sent before.
+    /// Master to holder, once in an epoch: all members have reported to this master what they have
+    /// open. Where that concerns the receiver, `Opened` was sent before.
     OpensKnown,
-    /// Holder to master before a `Release`, and master to holder before the `Grant` that follows: the inode's newest durable
-    /// version. It saves the new holder a read. It needs `Level::SHORTCUTS`, and holds only for the next message.
+    /// Holder to master before a `Release`, and master to holder before the `Grant` that follows:
+    /// the inode's newest durable version. It saves the new holder a read. It needs
+    /// `Level::SHORTCUTS`, and holds only for the next message.
     Carried {
         /// The object of the next message.
         object: ObjectId,
@@ -154,22 +162,24 @@ pub enum Msg {
         /// The inode's block.
         inode: Packed,
     },
-    /// Holder to master: requests a shared token for which no operation waits yet. The other holders keep theirs shared. It needs
-    /// `Level::SHARING`, like all later variants.
+    /// Holder to master: requests a shared token for which no operation waits yet. The other
+    /// holders keep theirs shared. It needs `Level::SHARING`, like all later variants.
     Prefetch {
         /// The inode whose token the node wants.
         object: ObjectId,
     },
-    /// Master to exclusive holder, before or after a `Revoke`: an operation on another node waits for the shared token. A holder
-    /// that has changed the object shortens its time slice, and answers the revoke with `Yield`.
+    /// Master to exclusive holder, before or after a `Revoke`: an operation on another node waits
+    /// for the shared token. A holder that has changed the object shortens its time slice, and
+    /// answers the revoke with `Yield`.
     ReaderWaits {
         /// The object that the reader wants.
         object: ObjectId,
         /// The number of the holder's grant.
         seq: u64,
     },
-    /// Holder to master: like a `Release` that keeps nothing. The node has changed the object, so the reader that comes next will
-    /// probably change it too. That reader gets the exclusive token.
+    /// Holder to master: like a `Release` that keeps nothing. The node has changed the object, so
+    /// the reader that comes next will probably change it too. That reader gets the exclusive
+    /// token.
     Yield {
         /// The object whose token the node releases.
         object: ObjectId,
@@ -178,8 +188,8 @@ pub enum Msg {
         /// Whether this node has the object open.
         open: bool,
     },
-    /// Exclusive holder to master, before its release: all blocks that the node has written or freed under a grant. A node that
-    /// does not know all of them sends nothing.
+    /// Exclusive holder to master, before its release: all blocks that the node has written or
+    /// freed under a grant. A node that does not know all of them sends nothing.
     Changed {
         /// The inode that owns the blocks.
         object: ObjectId,
@@ -188,7 +198,8 @@ pub enum Msg {
         /// The blocks.
         changes: Changes,
     },
-    /// Master to holder, before a `Grant`: the node may wake all its sleeping blocks but these. Otherwise it must drop them all.
+    /// Master to holder, before a `Grant`: the node may wake all its sleeping blocks but these.
+    /// Otherwise it must drop them all.
     Missed {
         /// The inode that owns the blocks.
         object: ObjectId,
@@ -215,34 +226,63 @@ pub type Structures = Vec<(BlockNo, Packed)>;
 
 impl Msg {
     /// The message that carries some structures. An inode alone needs no `Level::SHARING`.
-    pub(super) fn carrying(object: ObjectId, seq: u64, is_release: bool, mut blocks: Structures) -> Option<Msg> {
+    pub(super) fn carrying(
+        object: ObjectId,
+        seq: u64,
+        is_release: bool,
+        mut blocks: Structures,
+    ) -> Option<Msg> {
         let is_alone = blocks.len() == 1;
         match blocks.pop_if(|(block, _)| is_alone && ObjectId::Inode(block.pack()) == object) {
-            Some((_, inode)) => Some(Msg::Carried { object, seq, is_release, inode }),
-            None => (!blocks.is_empty()).then_some(Msg::CarriedMany { object, seq, is_release, blocks }),
+            Some((_, inode)) => Some(Msg::Carried {
+                object,
+                seq,
+                is_release,
+                inode,
+            }),
+            None => (!blocks.is_empty()).then_some(Msg::CarriedMany {
+                object,
+                seq,
+                is_release,
+                blocks,
+            }),
         }
     }
 
     /// The structures that the message carries.
     pub(super) fn into_structures(self) -> Structures {
         match self {
-            Msg::Carried { object: ObjectId::Inode(own), inode, .. } => vec![(BlockNo::unpack(own), inode)],
+            Msg::Carried {
+                object: ObjectId::Inode(own),
+                inode,
+                ..
+            } => vec![(BlockNo::unpack(own), inode)],
             Msg::CarriedMany { blocks, .. } => blocks,
             _ => Vec::new(),
         }
     }
 
-    /// Whether its regions and blocks can exist, and its grant numbers leave space to grow. Nodes compute with them.
+    /// Whether its regions and blocks can exist, and its grant numbers leave space to grow. Nodes
+    /// compute with them.
     pub(crate) fn fits(&self) -> bool {
         let can_exist = |object| !matches!(object, ObjectId::Region(_, region) if region > u32::MAX / REGION_BLOCKS);
         let asserted = match self {
-            Msg::Release { adopted: tokens, .. } | Msg::Reassert { tokens, .. } => &tokens[..],
+            Msg::Release {
+                adopted: tokens, ..
+            }
+            | Msg::Reassert { tokens, .. } => &tokens[..],
             _ => &[],
         };
-        let carried = if let Msg::CarriedMany { blocks, .. } = self { &blocks[..] } else { &[] };
+        let carried = if let Msg::CarriedMany { blocks, .. } = self {
+            &blocks[..]
+        } else {
+            &[]
+        };
         carried.iter().all(|(block, _)| block.index < u32::MAX)
             && self.object().is_none_or(can_exist)
-            && asserted.iter().all(|token| can_exist(token.object) && token.seq <= u64::MAX / 2)
+            && asserted
+                .iter()
+                .all(|token| can_exist(token.object) && token.seq <= u64::MAX / 2)
     }
 
     /// The object of the message, if it has one.
@@ -265,7 +305,11 @@ impl Msg {
             | Msg::ReaderWaits { object, .. }
             | Msg::Yield { object, .. }
             | Msg::Opened { object } => Some(*object),
-            Msg::Unreserve { .. } | Msg::Reassert { .. } | Msg::ReassertAll | Msg::Nothing | Msg::OpensKnown => None,
+            Msg::Unreserve { .. }
+            | Msg::Reassert { .. }
+            | Msg::ReassertAll
+            | Msg::Nothing
+            | Msg::OpensKnown => None,
         }
     }
 }
@@ -274,12 +318,25 @@ impl Weighed for Msg {
     fn weight(&self) -> usize {
         40 + match self {
             Msg::Grant { busy, .. } => busy.len() * 5,
-            Msg::Release { adopted, reserved, .. } => adopted.len() * 24 + reserved.len() * 5,
+            Msg::Release {
+                adopted, reserved, ..
+            } => adopted.len() * 24 + reserved.len() * 5,
             Msg::Unreserve { blocks } => blocks.len() * 10,
             Msg::Carried { inode, .. } => inode.bytes(),
-            Msg::CarriedMany { blocks, .. } => blocks.iter().map(|(_, block)| 20 + block.bytes()).sum(),
-            Msg::Changed { changes, .. } | Msg::Missed { missed: Missed { changes, .. }, .. } => changes.extents.len() * 15,
-            Msg::Reassert { tokens, opens, reserved, .. } => tokens.len() * 24 + opens.len() * 12 + reserved.len() * 10,
+            Msg::CarriedMany { blocks, .. } => {
+                blocks.iter().map(|(_, block)| 20 + block.bytes()).sum()
+            }
+            Msg::Changed { changes, .. }
+            | Msg::Missed {
+                missed: Missed { changes, .. },
+                ..
+            } => changes.extents.len() * 15,
+            Msg::Reassert {
+                tokens,
+                opens,
+                reserved,
+                ..
+            } => tokens.len() * 24 + opens.len() * 12 + reserved.len() * 10,
             _ => 0,
         }
     }
@@ -321,11 +378,20 @@ pub fn region_of_object(object: ObjectId) -> Option<ObjectId> {
 impl Membership {
     /// The members of a configuration that are up.
     pub fn of(config: &Config) -> Self {
-        let up = config.nodes.iter().filter(|(_, n)| n.up).map(|(id, n)| (*id, n.incarnation)).collect();
-        Membership { epoch: config.epoch, up }
+        let up = config
+            .nodes
+            .iter()
+            .filter(|(_, n)| n.up)
+            .map(|(id, n)| (*id, n.incarnation))
+            .collect();
+        Membership {
+            epoch: config.epoch,
+            up,
+        }
     }
 
-    /// Returns an object's master: the member with the highest hash of its id and the object's region.
+    /// Returns an object's master: the member with the highest hash of its id and the object's
+    /// region.
     pub fn master(&self, object: ObjectId) -> Option<(NodeId, Incarnation)> {
         let key = match region_of_object(object).unwrap_or(object) {
             ObjectId::Region(m, r) => mix((u64::from(m) << 32) | u64::from(r)),
@@ -333,19 +399,24 @@ impl Membership {
             ObjectId::Rename(f) => mix(mix(0xaaaa_0001) ^ u64::from(f)),
             ObjectId::Task(f, n) => mix(mix(0xaaaa_0002) ^ (u64::from(f) << 32) ^ u64::from(n)),
         };
-        self.up.iter().max_by_key(|(id, _)| (mix(key ^ mix(u64::from(id.0))), **id)).map(|(id, i)| (*id, *i))
+        self.up
+            .iter()
+            .max_by_key(|(id, _)| (mix(key ^ mix(u64::from(id.0))), **id))
+            .map(|(id, i)| (*id, *i))
     }
 }
 
-/// The memberships since tokens were last consistent on all nodes. All of them determine whether an object has moved. A
-/// holder and a master that have seen different epochs detect that by comparing the lists.
+/// The memberships since tokens were last consistent on all nodes. All of them determine whether an
+/// object has moved. A holder and a master that have seen different epochs detect that by comparing
+/// the lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     members: Vec<Membership>,
 }
 
 impl History {
-    /// Maximum number of epochs in a row without a complete recovery. After more, everything counts as moved.
+    /// Maximum number of epochs in a row without a complete recovery. After more, everything counts
+    /// as moved.
     const LENGTH_MAX: usize = 8;
 
     /// Adds the membership of a new epoch.
@@ -373,14 +444,17 @@ impl History {
 
     /// Whether the object's master has changed in any of the epochs.
     pub fn moved(&self, object: ObjectId) -> bool {
-        let Some((now, before)) = self.members.split_last() else { return true };
+        let Some((now, before)) = self.members.split_last() else {
+            return true;
+        };
         let master = now.master(object);
         before.iter().any(|m| m.master(object) != master)
     }
 }
 
-/// Memoises a query whose result depends only on an object's master. If objects come in order, the query runs once per
-/// region, and not once per object. There may be hundreds of thousands of objects, and all nodes wait while an epoch begins.
+/// Memoises a query whose result depends only on an object's master. If objects come in order, the
+/// query runs once per region, and not once per object. There may be hundreds of thousands of
+/// objects, and all nodes wait while an epoch begins.
 pub fn by_region<T: Copy>(ask: impl Fn(ObjectId) -> T) -> impl FnMut(ObjectId) -> T {
     let mut last = None;
     move |object| {
@@ -399,7 +473,10 @@ pub fn by_region<T: Copy>(ask: impl Fn(ObjectId) -> T) -> impl FnMut(ObjectId) -
 /// The file system that an object belongs to.
 pub fn fs_of(config: &Config, object: ObjectId) -> Option<cluster::FsId> {
     match object {
-        ObjectId::Inode(packed) => config.mirrors.get(&BlockNo::unpack(packed).mirror).map(|m| m.fs),
+        ObjectId::Inode(packed) => config
+            .mirrors
+            .get(&BlockNo::unpack(packed).mirror)
+            .map(|m| m.fs),
         ObjectId::Region(mirror, _) => config.mirrors.get(&MirrorId(mirror)).map(|m| m.fs),
         ObjectId::Rename(fs) | ObjectId::Task(fs, _) => Some(cluster::FsId(fs)),
     }
@@ -410,7 +487,13 @@ mod tests {
     use super::*;
 
     fn members(epoch: u64, up: &[(u32, u64)]) -> Membership {
-        Membership { epoch: Epoch(epoch), up: up.iter().map(|(n, i)| (NodeId(*n), Incarnation(*i))).collect() }
+        Membership {
+            epoch: Epoch(epoch),
+            up: up
+                .iter()
+                .map(|(n, i)| (NodeId(*n), Incarnation(*i)))
+                .collect(),
+        }
     }
 
     #[test]
@@ -419,11 +502,15 @@ mod tests {
         let mut count = VecMap::<NodeId, u32>::new();
         for region in 0..300 {
             let object = ObjectId::Region(1, region);
-            let inode = ObjectId::Inode(BlockNo::new(MirrorId(1), region * REGION_BLOCKS + 77).pack());
+            let inode =
+                ObjectId::Inode(BlockNo::new(MirrorId(1), region * REGION_BLOCKS + 77).pack());
             assert_eq!(m.master(object), m.master(inode));
             *count.entry(m.master(object).unwrap().0).or_default() += 1;
         }
-        assert!(count.len() == 3 && count.values().all(|c| *c > 60), "{count:?}");
+        assert!(
+            count.len() == 3 && count.values().all(|c| *c > 60),
+            "{count:?}"
+        );
     }
 
     #[test]
@@ -439,7 +526,12 @@ mod tests {
             assert_eq!(master(inode), m.master(inode));
         }
         assert_eq!(asked.get(), 10);
-        for object in [ObjectId::Rename(1), ObjectId::Rename(2), ObjectId::Region(1, 9), ObjectId::Task(1, 2)] {
+        for object in [
+            ObjectId::Rename(1),
+            ObjectId::Rename(2),
+            ObjectId::Region(1, 9),
+            ObjectId::Task(1, 2),
+        ] {
             assert_eq!(master(object), m.master(object));
         }
     }
@@ -448,7 +540,10 @@ mod tests {
     fn only_objects_of_dead_masters_move() {
         let mut h = History::default();
         h.push(members(1, &[(1, 1), (2, 1), (3, 1)]));
-        assert!(h.moved(ObjectId::Region(1, 1)), "everything is new in the first epoch");
+        assert!(
+            h.moved(ObjectId::Region(1, 1)),
+            "everything is new in the first epoch"
+        );
         h.settle();
         assert!(!h.moved(ObjectId::Region(1, 1)));
         let before = members(1, &[(1, 1), (2, 1), (3, 1)]);
@@ -460,7 +555,11 @@ mod tests {
         h.push(members(3, &[(1, 1), (2, 1), (3, 2)]));
         for r in 0..100 {
             let o = ObjectId::Region(1, r);
-            assert_eq!(h.moved(o), before.master(o).unwrap().0 == NodeId(3), "moved away and back to a new incarnation");
+            assert_eq!(
+                h.moved(o),
+                before.master(o).unwrap().0 == NodeId(3),
+                "moved away and back to a new incarnation"
+            );
         }
     }
 }

@@ -1,14 +1,18 @@
-//! One node's part in the token protocol: its holder, its master, its links to the other nodes, and the epochs.
+//! One node's part in the token protocol: its holder, its master, its links to the other nodes, and
+//! the epochs.
 //!
 //! Invariants:
-//! - A message takes effect only if its sender and its receiver are in the same epoch. Older messages are dropped, and their
-//!   sender resends them in the new epoch if they still matter. Newer ones are kept until this node is in their epoch.
-//! - In a new epoch, the node asserts what it holds once the mirrors have recovered. It reports that it is done when all members
-//!   have asserted to its master. If a member is new, the node must also know that they have asserted to the other masters.
-//! - A node that joins or is readmitted serves nothing before all masters know what it has open. Nodes that see it serve can
-//!   rely on that.
+//! - A message takes effect only if its sender and its receiver are in the same epoch. Older
+//!   messages are dropped, and their sender resends them in the new epoch if they still matter.
+//!   Newer ones are kept until this node is in their epoch.
+//! - In a new epoch, the node asserts what it holds once the mirrors have recovered. It reports
+//!   that it is done when all members have asserted to its master. If a member is new, the node
+//!   must also know that they have asserted to the other masters.
+//! - A node that joins or is readmitted serves nothing before all masters know what it has open.
+//!   Nodes that see it serve can rely on that.
 //!
-//! Excludes: the handling of events (the shell), clocks (the shell witnesses an envelope's clock before `receive`).
+//! Excludes: the handling of events (the shell), clocks (the shell witnesses an envelope's clock
+//! before `receive`).
 
 use cluster::link::Link;
 use cluster::{Epoch, Incarnation, Instant, Layer, NodeId, VecMap, View};
@@ -22,7 +26,8 @@ pub mod holder;
 pub mod master;
 pub mod message;
 
-/// Maximum number of envelopes of newer epochs to keep per node. Further ones are dropped, and arrive again later.
+/// Maximum number of envelopes of newer epochs to keep per node. Further ones are dropped, and
+/// arrive again later.
 const EARLY_MAX: usize = 256;
 
 /// Results of a step.
@@ -82,7 +87,12 @@ impl Tokens {
     }
 
     /// Calls the holder, and passes on the results.
-    pub fn with<R>(&mut self, now: Instant, step: &mut Step, f: impl FnOnce(&mut Holder, &mut Out) -> R) -> R {
+    pub fn with<R>(
+        &mut self,
+        now: Instant,
+        step: &mut Step,
+        f: impl FnOnce(&mut Holder, &mut Out) -> R,
+    ) -> R {
         let mut out = Out::default();
         self.holder.pass_time(now);
         let r = f(&mut self.holder, &mut out);
@@ -106,7 +116,9 @@ impl Tokens {
             return;
         }
         let mine = mine.unwrap_or_default();
-        if view.epoch() < self.epoch || (view.epoch() == self.epoch && self.member && view.recovered <= self.recovered) {
+        if view.epoch() < self.epoch
+            || (view.epoch() == self.epoch && self.member && view.recovered <= self.recovered)
+        {
             return;
         }
         if self.member && mine != self.incarnation {
@@ -122,7 +134,13 @@ impl Tokens {
             self.master.mirrors_recovered(&mut sends);
             let mut out = Out::default();
             self.holder.reassert(&mut out);
-            self.route(Out { sends, events: Vec::new() }, step);
+            self.route(
+                Out {
+                    sends,
+                    events: Vec::new(),
+                },
+                step,
+            );
             self.route(out, step);
         }
         self.recovered = self.recovered.max(view.recovered);
@@ -136,7 +154,10 @@ impl Tokens {
         self.history.push(membership.clone());
         let old = std::mem::replace(&mut self.membership, membership);
         let history = self.history.clone();
-        self.links.retain(|n, l| self.membership.up.get(n) == Some(&l.incarnation) && old.up.get(n) == Some(&l.incarnation));
+        self.links.retain(|n, l| {
+            self.membership.up.get(n) == Some(&l.incarnation)
+                && old.up.get(n) == Some(&l.incarnation)
+        });
         for link in self.links.values_mut() {
             let is_meaningless = |m: &Msg| match m {
                 Msg::Reassert { .. }
@@ -146,10 +167,14 @@ impl Tokens {
                 | Msg::CarriedMany { .. }
                 | Msg::Changed { .. }
                 | Msg::Missed { .. } => true,
-                Msg::Unreserve { blocks } => blocks.iter().any(|b| history.moved(crate::tokens::message::region_of(*b))),
+                Msg::Unreserve { blocks } => blocks
+                    .iter()
+                    .any(|b| history.moved(crate::tokens::message::region_of(*b))),
                 m => m.object().is_some_and(|o| history.moved(o)),
             };
-            link.unacked().filter(|m| is_meaningless(m)).for_each(|m| *m = Msg::Nothing);
+            link.unacked()
+                .filter(|m| is_meaningless(m))
+                .for_each(|m| *m = Msg::Nothing);
             link.resend();
         }
         for (n, i) in &self.membership.up {
@@ -211,7 +236,13 @@ impl Tokens {
         if envelope.to != self.incarnation {
             return;
         }
-        let Some(link) = self.links.get_mut(&from).filter(|l| l.incarnation == envelope.from) else { return };
+        let Some(link) = self
+            .links
+            .get_mut(&from)
+            .filter(|l| l.incarnation == envelope.from)
+        else {
+            return;
+        };
         for msg in link.receive(envelope) {
             if msg.fits() {
                 self.act(from, msg, step);
@@ -231,8 +262,12 @@ impl Tokens {
             | Msg::Opened { .. }
             | Msg::ReaderWaits { .. }
             | Msg::Missed { .. }
-            | Msg::Carried { is_release: false, .. }
-            | Msg::CarriedMany { is_release: false, .. }
+            | Msg::Carried {
+                is_release: false, ..
+            }
+            | Msg::CarriedMany {
+                is_release: false, ..
+            }
             | Msg::OpensKnown => self.holder.receive(from, msg, &mut out),
             Msg::ReassertAll => self.holder.reassert_all(from, &self.history, &mut out),
             Msg::Nothing => {}
@@ -260,7 +295,8 @@ impl Tokens {
         while let Some(msg) = self.local.pop_front() {
             self.act(self.me, msg, step);
         }
-        let complete = self.recovered >= Layer::Mirror && self.master.complete() && self.holder.opens_known();
+        let complete =
+            self.recovered >= Layer::Mirror && self.master.complete() && self.holder.opens_known();
         if self.member && !self.finished && complete {
             (self.finished, self.serving) = (true, true);
             step.finished = Some(self.epoch);
@@ -273,16 +309,19 @@ impl Tokens {
         for (node, link) in &mut self.links {
             let ack = tick && link.tick(now);
             link.envelopes(now, self.epoch, self.incarnation, ack, &mut envelopes);
-            step.envelopes.extend(envelopes.drain(..).map(|e| (*node, e)));
+            step.envelopes
+                .extend(envelopes.drain(..).map(|e| (*node, e)));
         }
     }
 
-    /// Sends acknowledgements, and resends overdue messages. The shell calls this about every 50 ms.
+    /// Sends acknowledgements, and resends overdue messages. The shell calls this about every 50
+    /// ms.
     pub fn tick(&mut self, now: Instant, step: &mut Step) {
         self.flush_links(now, true, step);
     }
 
-    /// Handles the end of a session with a node. Messages that may be lost are sent again with the next tick.
+    /// Handles the end of a session with a node. Messages that may be lost are sent again with the
+    /// next tick.
     pub fn session_ended(&mut self, node: NodeId) {
         if let Some(link) = self.links.get_mut(&node) {
             link.resend();
@@ -336,17 +375,60 @@ mod tests {
     fn grants(region: u32, seq: u64) -> usize {
         let config = cluster::testing::test_config(2, 2, REGION_BLOCKS).into();
         let (mut node, mut step) = (Tokens::new(NodeId(2), 16), Step::default());
-        node.view(Instant(0), &View { me: NodeId(2), config, recovered: Layer::Mirror, member: true }, &mut step);
+        node.view(
+            Instant(0),
+            &View {
+                me: NodeId(2),
+                config,
+                recovered: Layer::Mirror,
+                member: true,
+            },
+            &mut step,
+        );
         let objects = (u32::MAX - 16..=u32::MAX).map(|mirror| ObjectId::Region(mirror, region));
-        let tokens = objects.clone().map(|object| message::Asserted { object, mode: Mode::Shared, seq }).collect();
+        let tokens = objects
+            .clone()
+            .map(|object| message::Asserted {
+                object,
+                mode: Mode::Shared,
+                seq,
+            })
+            .collect();
         let history = node.history.epochs();
-        let mut messages = vec![Msg::Reassert { history, full: true, tokens, opens: vec![], reserved: vec![], last: true }];
-        messages.extend(objects.clone().map(|object| Msg::Request { object, mode: Mode::Exclusive, steal: true }));
-        messages.extend(objects.map(|object| Msg::Revoke { object, seq, keep: None }));
+        let mut messages = vec![Msg::Reassert {
+            history,
+            full: true,
+            tokens,
+            opens: vec![],
+            reserved: vec![],
+            last: true,
+        }];
+        messages.extend(objects.clone().map(|object| Msg::Request {
+            object,
+            mode: Mode::Exclusive,
+            steal: true,
+        }));
+        messages.extend(objects.map(|object| Msg::Revoke {
+            object,
+            seq,
+            keep: None,
+        }));
         let (from, to) = (Incarnation(1), Incarnation(1));
-        let envelope = Envelope { epoch: Epoch(1), clock: 0, from, to, ack: 0, first: 1, messages };
+        let envelope = Envelope {
+            epoch: Epoch(1),
+            clock: 0,
+            from,
+            to,
+            ack: 0,
+            first: 1,
+            messages,
+        };
         node.receive(Instant(0), NodeId(1), envelope, &mut step);
-        step.envelopes.iter().flat_map(|(_, sent)| &sent.messages).filter(|msg| matches!(msg, Msg::Grant { .. })).count()
+        step.envelopes
+            .iter()
+            .flat_map(|(_, sent)| &sent.messages)
+            .filter(|msg| matches!(msg, Msg::Grant { .. }))
+            .count()
     }
 
     #[test]

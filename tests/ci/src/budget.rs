@@ -1,7 +1,7 @@
 //! The processor time of a run, and its comparison with the run that `tests/ci/budget.txt` records.
 //!
-//! Machines differ by a factor of two. Most checks stay the same from commit to commit, so the median of their ratios measures
-//! the machine. What exceeds that ratio is growth.
+//! Machines differ by a factor of two. Most checks stay the same from commit to commit, so the
+//! median of their ratios measures the machine. What exceeds that ratio is growth.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,8 +14,8 @@ const SMALL_S: f64 = 0.5;
 const REST: &str = "(the rest)";
 /// A median needs this many rows.
 const ROWS_MIN: usize = 5;
-/// Kernels and disks differ more than processors, so each kind of work has its own ratio. If one exceeds another by more than
-/// this factor, that work has become dearer as a whole.
+/// Kernels and disks differ more than processors, so each kind of work has its own ratio. If one
+/// exceeds another by more than this factor, that work has become dearer as a whole.
 const RATIOS_APART_MAX: f64 = 1.5;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -50,7 +50,8 @@ pub(crate) struct Times(BTreeMap<(String, String), Cost>);
 pub(crate) struct Growth {
     /// The share by which the sum has grown.
     pub(crate) share: f64,
-    /// The rows that have grown, the worst first, with the processor seconds that they add on the budget's machine.
+    /// The rows that have grown, the worst first, with the processor seconds that they add on the
+    /// budget's machine.
     pub(crate) rows: Vec<(f64, String)>,
 }
 
@@ -59,8 +60,14 @@ impl Times {
     pub(crate) fn parse(text: &str) -> Times {
         let row = |line: &str| {
             let mut words = line.split_whitespace();
-            let cost = Cost { processor_s: words.next()?.parse().ok()?, wall_s: words.next()?.parse().ok()? };
-            Some(((words.next()?.into(), Vec::from_iter(words).join(" ")), cost))
+            let cost = Cost {
+                processor_s: words.next()?.parse().ok()?,
+                wall_s: words.next()?.parse().ok()?,
+            };
+            Some((
+                (words.next()?.into(), Vec::from_iter(words).join(" ")),
+                cost,
+            ))
         };
         Times(text.lines().filter_map(row).collect())
     }
@@ -71,17 +78,39 @@ impl Times {
         self
     }
 
-    /// Joins the costs of checks with the log of `timed-rustc.sh`, which divides the steps that compile by crate. A line of
-    /// that log without a crate has the cost of a whole run of cargo.
-    pub(crate) fn of_run<'a>(checks: impl Iterator<Item = (&'a str, &'a str, Cost)>, compilers: &str) -> Times {
+    /// Joins the costs of checks with the log of `timed-rustc.sh`, which divides the steps that
+    /// compile by crate. A line of that log without a crate has the cost of a whole run of cargo.
+    pub(crate) fn of_run<'a>(
+        checks: impl Iterator<Item = (&'a str, &'a str, Cost)>,
+        compilers: &str,
+    ) -> Times {
         let mut all = Times::default();
-        checks.for_each(|(step, name, cost)| all.add(step, if Work::of(step) == Work::Compiling { REST } else { name }, cost));
+        checks.for_each(|(step, name, cost)| {
+            all.add(
+                step,
+                if Work::of(step) == Work::Compiling {
+                    REST
+                } else {
+                    name
+                },
+                cost,
+            )
+        });
         for line in compilers.lines() {
             // The shell writes the decimal point of the user's language.
             let line = line.replace(',', ".");
-            let [user, system, step, name @ ..] = &Vec::from_iter(line.split_whitespace())[..] else { continue };
-            let processor_s = [user, system].iter().flat_map(|seconds| seconds.parse::<f64>()).sum();
-            let only = |processor_s| Cost { processor_s, wall_s: 0.0 };
+            let [user, system, step, name @ ..] = &Vec::from_iter(line.split_whitespace())[..]
+            else {
+                continue;
+            };
+            let processor_s = [user, system]
+                .iter()
+                .flat_map(|seconds| seconds.parse::<f64>())
+                .sum();
+            let only = |processor_s| Cost {
+                processor_s,
+                wall_s: 0.0,
+            };
             if name.is_empty() {
                 all.add(step, REST, only(processor_s));
             } else {
@@ -99,7 +128,10 @@ impl Times {
 
     fn add(&mut self, step: &str, name: &str, cost: Cost) {
         let sum = self.0.entry((step.into(), name.into())).or_default();
-        *sum = Cost { processor_s: sum.processor_s + cost.processor_s, wall_s: sum.wall_s + cost.wall_s };
+        *sum = Cost {
+            processor_s: sum.processor_s + cost.processor_s,
+            wall_s: sum.wall_s + cost.wall_s,
+        };
     }
 
     pub(crate) fn get(&self, step: &str, name: &str) -> Option<Cost> {
@@ -108,19 +140,27 @@ impl Times {
 
     /// The step, the name and the processor seconds of each row.
     pub(crate) fn rows(&self) -> impl Iterator<Item = (&str, &str, f64)> {
-        self.0.iter().map(|((step, name), cost)| (step.as_str(), name.as_str(), cost.processor_s))
+        self.0
+            .iter()
+            .map(|((step, name), cost)| (step.as_str(), name.as_str(), cost.processor_s))
     }
 
     pub(crate) fn sum(&self) -> f64 {
         self.rows().map(|(.., seconds)| seconds).sum()
     }
 
-    /// How much slower this run's machine is than the budget's, for each kind of work that has enough rows in common.
+    /// How much slower this run's machine is than the budget's, for each kind of work that has
+    /// enough rows in common.
     fn slowness(&self, budget: &Times) -> BTreeMap<Work, f64> {
         let mut ratios = BTreeMap::<Work, Vec<f64>>::new();
         for (step, name, seconds) in self.rows().filter(|(_, name, _)| *name != REST) {
-            let before = budget.get(step, name).filter(|cost| cost.processor_s >= 2.0 * SMALL_S);
-            ratios.entry(Work::of(step)).or_default().extend(before.map(|cost| seconds / cost.processor_s));
+            let before = budget
+                .get(step, name)
+                .filter(|cost| cost.processor_s >= 2.0 * SMALL_S);
+            ratios
+                .entry(Work::of(step))
+                .or_default()
+                .extend(before.map(|cost| seconds / cost.processor_s));
         }
         let median = |(work, mut ratios): (Work, Vec<f64>)| {
             ratios.sort_by(f64::total_cmp);
@@ -135,16 +175,40 @@ impl Times {
         let least = slowness.values().copied().reduce(f64::min)?;
         let mut added = Times::default();
         for (step, name, seconds) in self.rows() {
-            let ratio = slowness.get(&Work::of(step)).map_or(least, |ratio| ratio.min(least * RATIOS_APART_MAX));
-            added.add(step, name, Cost { processor_s: seconds / ratio, wall_s: 0.0 });
+            let ratio = slowness
+                .get(&Work::of(step))
+                .map_or(least, |ratio| ratio.min(least * RATIOS_APART_MAX));
+            added.add(
+                step,
+                name,
+                Cost {
+                    processor_s: seconds / ratio,
+                    wall_s: 0.0,
+                },
+            );
         }
-        budget.rows().for_each(|(step, name, seconds)| added.add(step, name, Cost { processor_s: -seconds, wall_s: 0.0 }));
+        budget.rows().for_each(|(step, name, seconds)| {
+            added.add(
+                step,
+                name,
+                Cost {
+                    processor_s: -seconds,
+                    wall_s: 0.0,
+                },
+            )
+        });
         // Cargo skips the crates that it has built before. That must not pay for growth elsewhere.
-        added.0.retain(|(step, _), cost| Work::of(step) != Work::Compiling || cost.processor_s > 0.0);
+        added
+            .0
+            .retain(|(step, _), cost| Work::of(step) != Work::Compiling || cost.processor_s > 0.0);
         let grown = added.rows().filter(|(.., seconds)| *seconds >= SMALL_S);
-        let mut rows = Vec::from_iter(grown.map(|(step, name, seconds)| (seconds, format!("{step} {name}"))));
+        let mut rows =
+            Vec::from_iter(grown.map(|(step, name, seconds)| (seconds, format!("{step} {name}"))));
         rows.sort_by(|a, b| b.0.total_cmp(&a.0));
-        Some(Growth { share: added.sum() / budget.sum(), rows })
+        Some(Growth {
+            share: added.sum() / budget.sum(),
+            rows,
+        })
     }
 }
 
@@ -152,12 +216,17 @@ impl fmt::Display for Times {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "# './ci' writes this file. The columns: processor seconds, seconds by the clock, step, and check or crate."
+            "# './ci' writes this file. The columns: processor seconds, seconds by the clock, \
+             step, and check or crate."
         )?;
         writeln!(f, "# The sum is {:.0} processor seconds.", self.sum())?;
-        self.0
-            .iter()
-            .try_for_each(|((step, name), cost)| writeln!(f, "{:6.1} {:6.1} {step} {name}", cost.processor_s, cost.wall_s))
+        self.0.iter().try_for_each(|((step, name), cost)| {
+            writeln!(
+                f,
+                "{:6.1} {:6.1} {step} {name}",
+                cost.processor_s, cost.wall_s
+            )
+        })
     }
 }
 
@@ -167,7 +236,11 @@ mod tests {
 
     /// Ten rows of each of three steps, with these processor seconds.
     fn run([build, sim, cluster]: [f64; 3], more: &str) -> Times {
-        let rows = (0..10).map(|n| format!("{build} 0 build crate{n}\n{sim} 9 sim --seed {n}\n{cluster} 9 cluster test{n}\n"));
+        let rows = (0..10).map(|n| {
+            format!(
+                "{build} 0 build crate{n}\n{sim} 9 sim --seed {n}\n{cluster} 9 cluster test{n}\n"
+            )
+        });
         Times::parse(&(rows.collect::<String>() + more))
     }
 
@@ -177,15 +250,25 @@ mod tests {
 
     #[test]
     fn a_slower_machine_is_no_growth() {
-        assert_eq!([[20.0; 3], [5.0; 3], [20.0, 20.0, 28.0]].map(|seconds| percent(&run(seconds, ""))), [0.0; 3]);
+        assert_eq!(
+            [[20.0; 3], [5.0; 3], [20.0, 20.0, 28.0]].map(|seconds| percent(&run(seconds, ""))),
+            [0.0; 3]
+        );
     }
 
     #[test]
     fn new_and_dearer_checks_are_growth() {
         let now = run([20.0; 3], "60 99 cluster new\n50 0 build crate3");
         assert_eq!(percent(&now), 15.0);
-        assert_eq!(now.growth(&run([10.0; 3], "")).unwrap().rows, [(30.0, "cluster new".into()), (15.0, "build crate3".into())]);
-        assert_eq!(percent(&run([10.0, 10.0, 30.0], "")), 33.0, "all clusters cost three times as much");
+        assert_eq!(
+            now.growth(&run([10.0; 3], "")).unwrap().rows,
+            [(30.0, "cluster new".into()), (15.0, "build crate3".into())]
+        );
+        assert_eq!(
+            percent(&run([10.0, 10.0, 30.0], "")),
+            33.0,
+            "all clusters cost three times as much"
+        );
     }
 
     #[test]
@@ -197,13 +280,27 @@ mod tests {
 
     #[test]
     fn the_build_is_divided_by_crate() {
-        let cost = |processor_s| Cost { processor_s, wall_s: 0.0 };
-        let checks =
-            [("build", "the tests", cost(9.0)), ("unit", "a", cost(0.25)), ("unit", "b", cost(0.25)), ("unit", "c", cost(2.0))];
-        let times =
-            Times::of_run(checks.into_iter(), "3,0 1,0 build fs\n0.25 0 build itoa\n5.0 1.0 build\n7.0 1.0 build fs tests\n");
-        let rows =
-            [("build", REST, 3.0), ("build", "fs", 4.0), ("build", "fs tests", 8.0), ("unit", REST, 0.5), ("unit", "c", 2.0)];
+        let cost = |processor_s| Cost {
+            processor_s,
+            wall_s: 0.0,
+        };
+        let checks = [
+            ("build", "the tests", cost(9.0)),
+            ("unit", "a", cost(0.25)),
+            ("unit", "b", cost(0.25)),
+            ("unit", "c", cost(2.0)),
+        ];
+        let times = Times::of_run(
+            checks.into_iter(),
+            "3,0 1,0 build fs\n0.25 0 build itoa\n5.0 1.0 build\n7.0 1.0 build fs tests\n",
+        );
+        let rows = [
+            ("build", REST, 3.0),
+            ("build", "fs", 4.0),
+            ("build", "fs tests", 8.0),
+            ("unit", REST, 0.5),
+            ("unit", "c", 2.0),
+        ];
         assert_eq!(Vec::from_iter(times.rows()), rows);
         assert_eq!(Times::parse(&times.to_string()), times);
     }

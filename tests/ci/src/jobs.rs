@@ -1,6 +1,7 @@
 //! Runs checks side by side, the longest first. Each has a supervisor, a time limit and a log.
 //!
-//! Tests of real clusters mostly wait, so several run at once. Compilers and checks that only compute use the time that these leave.
+//! Tests of real clusters mostly wait, so several run at once. Compilers and checks that only
+//! compute use the time that these leave.
 
 use crate::budget::{Cost, Times};
 use crate::steps::Depth;
@@ -19,12 +20,19 @@ use std::time::Duration;
 const CLUSTERS_PER_CORE: usize = 3;
 /// Each cluster writes 200 MB when it starts, and all share one disk.
 const CLUSTERS_MAX: usize = 8;
-/// The share of the cores that real clusters may expect to use. Their daemons must answer in time, also at their peaks.
+/// The share of the cores that real clusters may expect to use. Their daemons must answer in time,
+/// also at their peaks.
 const CLUSTERS_SHARE: f64 = 0.75;
 /// The guess for a cluster test that the budget lacks.
-const NEW_CLUSTER: Cost = Cost { processor_s: 2.8, wall_s: 10.0 };
+const NEW_CLUSTER: Cost = Cost {
+    processor_s: 2.8,
+    wall_s: 10.0,
+};
 /// The guess for a new check of `ci long`. Two of them leave no space for another cluster.
-const NEW_LONG: Cost = Cost { processor_s: 45.0, wall_s: 60.0 };
+const NEW_LONG: Cost = Cost {
+    processor_s: 45.0,
+    wall_s: 60.0,
+};
 /// The watcher hears of the running checks when none has ended for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// The number of lines that a failure prints from the end of its log.
@@ -39,7 +47,8 @@ pub(crate) enum Lane {
     Compute,
     /// It starts real clusters.
     Cluster,
-    /// It starts real clusters, and must meet no others. A plain `sync`, for example, waits for every frozen mount.
+    /// It starts real clusters, and must meet no others. A plain `sync`, for example, waits for
+    /// every frozen mount.
     Alone,
 }
 
@@ -63,11 +72,13 @@ pub(crate) struct Job {
 
 impl Job {
     pub(crate) fn expected(&self, known: &Times) -> Cost {
-        known.get(self.step, &self.name).unwrap_or(match self.depth {
-            Depth::Long => NEW_LONG,
-            _ if self.lane.has_clusters() => NEW_CLUSTER,
-            _ => Cost::default(),
-        })
+        known
+            .get(self.step, &self.name)
+            .unwrap_or(match self.depth {
+                Depth::Long => NEW_LONG,
+                _ if self.lane.has_clusters() => NEW_CLUSTER,
+                _ => Cost::default(),
+            })
     }
 }
 
@@ -125,11 +136,21 @@ impl fmt::Display for Outcome {
             Verdict::Finding => "FINDING",
             Verdict::Failed => "FAILED",
         };
-        let Cost { processor_s, wall_s } = self.cost;
-        write!(f, "{verdict:7} {wall_s:6.1} s {processor_s:6.1} processor s  {:8} {}", self.job.step, self.job.name)?;
+        let Cost {
+            processor_s,
+            wall_s,
+        } = self.cost;
+        write!(
+            f,
+            "{verdict:7} {wall_s:6.1} s {processor_s:6.1} processor s  {:8} {}",
+            self.job.step, self.job.name
+        )?;
         match self.verdict {
             Verdict::Skipped => write!(f, ": {}", self.why),
-            _ if f.alternate() => self.why.lines().try_for_each(|line| write!(f, "\n    {line}")),
+            _ if f.alternate() => self
+                .why
+                .lines()
+                .try_for_each(|line| write!(f, "\n    {line}")),
             _ => Ok(()),
         }
     }
@@ -145,7 +166,11 @@ fn may_start((lane, load): Demand, running: &[Demand], cores: usize) -> bool {
         Lane::Compute => count(Lane::Compute) < cores,
         Lane::Alone => count(Lane::Alone) + count(Lane::Cluster) == 0,
         Lane::Cluster => {
-            let used: f64 = running.iter().filter(|(lane, _)| *lane == Lane::Cluster).map(|(_, load)| load).sum();
+            let used: f64 = running
+                .iter()
+                .filter(|(lane, _)| *lane == Lane::Cluster)
+                .map(|(_, load)| load)
+                .sum();
             let fits = count(Lane::Cluster) < CLUSTERS_MAX.min(CLUSTERS_PER_CORE * cores)
                 && used + load <= CLUSTERS_SHARE * cores as f64;
             count(Lane::Alone) == 0 && (fits || count(Lane::Cluster) == 0)
@@ -171,7 +196,11 @@ pub(crate) fn run(
             Lane::Cluster => cost.wall_s,
             Lane::Cargo | Lane::Compute => cost.processor_s,
         };
-        (length_s, (job.lane, cost.processor_s / cost.wall_s.max(1.0)), job)
+        (
+            length_s,
+            (job.lane, cost.processor_s / cost.wall_s.max(1.0)),
+            job,
+        )
     };
     let (mut waiting, mut running, mut done) = (Vec::new(), Vec::new(), Vec::new());
     let mut names = Vec::<String>::new();
@@ -182,7 +211,10 @@ pub(crate) fn run(
                 waiting.extend(jobs.drain(..).map(queued));
                 waiting.sort_by(|a, b| b.0.total_cmp(&a.0));
             }
-            while let Some(at) = waiting.iter().position(|(_, demand, _)| may_start(*demand, &running, cores)) {
+            while let Some(at) = waiting
+                .iter()
+                .position(|(_, demand, _)| may_start(*demand, &running, cores))
+            {
                 let ((_, demand, job), sender) = (waiting.remove(at), sender.clone());
                 running.push(demand);
                 names.push(job.to_string());
@@ -198,7 +230,10 @@ pub(crate) fn run(
                 }
                 end => end.map_err(|error| error.to_string())?,
             };
-            running.iter().position(|other| *other == demand).map(|at| running.remove(at));
+            running
+                .iter()
+                .position(|other| *other == demand)
+                .map(|at| running.remove(at));
             names.retain(|name| *name != outcome.job.to_string());
             watcher.ended(&outcome);
             match (outcome.job.step, outcome.verdict) {
@@ -218,24 +253,50 @@ pub(crate) fn repeat(outcome: Outcome, logs: &Path) -> Outcome {
     }
     let again = attempt(outcome.job, logs, ".again");
     Plain.ended(&again);
-    Outcome { verdict: if again.verdict == Verdict::Passed { Verdict::Flaky } else { Verdict::Failed }, ..again }
+    Outcome {
+        verdict: if again.verdict == Verdict::Passed {
+            Verdict::Flaky
+        } else {
+            Verdict::Failed
+        },
+        ..again
+    }
 }
 
 fn attempt(job: Job, logs: &Path, suffix: &str) -> Outcome {
-    let name = format!("{}-{}", job.step, job.name).replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+    let name = format!("{}-{}", job.step, job.name)
+        .replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
     let (begun, logs) = (clock(), logs.join(name + suffix));
     let ended = execute(&job, &logs);
     let output = fs::read(logs.join("output")).unwrap_or_default();
-    let (verdict, mut why) = judge(matches!(ended, Ok((true, _))), job.explores, &String::from_utf8_lossy(&output));
+    let (verdict, mut why) = judge(
+        matches!(ended, Ok((true, _))),
+        job.explores,
+        &String::from_utf8_lossy(&output),
+    );
     let processor_s = ended.as_ref().map_or(0.0, |(_, processor_s)| *processor_s);
-    let cost = Cost { processor_s, wall_s: clock().saturating_sub(begun).as_secs_f64() };
+    let cost = Cost {
+        processor_s,
+        wall_s: clock().saturating_sub(begun).as_secs_f64(),
+    };
     if matches!(verdict, Verdict::Passed | Verdict::Skipped) {
         let _ = fs::remove_dir_all(logs);
     } else {
-        why +=
-            &format!("\n{}all logs are in {}", ended.err().map(|error| format!("{error}; ")).unwrap_or_default(), logs.display());
+        why += &format!(
+            "\n{}all logs are in {}",
+            ended
+                .err()
+                .map(|error| format!("{error}; "))
+                .unwrap_or_default(),
+            logs.display()
+        );
     }
-    Outcome { job, verdict, cost, why }
+    Outcome {
+        job,
+        verdict,
+        cost,
+        why,
+    }
 }
 
 /// A test cannot skip itself at run time, so it succeeds and prints the reason.
@@ -243,25 +304,56 @@ fn judge(has_succeeded: bool, explores: bool, output: &str) -> (Verdict, String)
     let lines = Vec::from_iter(output.lines());
     if !has_succeeded {
         return (
-            if explores { Verdict::Finding } else { Verdict::Failed },
+            if explores {
+                Verdict::Finding
+            } else {
+                Verdict::Failed
+            },
             lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n"),
         );
     }
-    let mut reasons = Vec::from_iter(lines.iter().filter_map(|line| Some(line.split_once(NOT_RUN)?.1)));
+    let mut reasons = Vec::from_iter(
+        lines
+            .iter()
+            .filter_map(|line| Some(line.split_once(NOT_RUN)?.1)),
+    );
     reasons.dedup();
-    (if reasons.is_empty() { Verdict::Passed } else { Verdict::Skipped }, reasons.join("; "))
+    (
+        if reasons.is_empty() {
+            Verdict::Passed
+        } else {
+            Verdict::Skipped
+        },
+        reasons.join("; "),
+    )
 }
 
 /// Returns whether the job passed, and its processor seconds.
 fn execute(job: &Job, logs: &Path) -> std::io::Result<(bool, f64)> {
     fs::create_dir_all(logs)?;
     // A build may replace this program's file meanwhile.
-    let (mut command, output) = (Command::new("/proc/self/exe"), File::create(logs.join("output"))?);
-    command.arg0("ci").arg("--supervise").arg(job.limit.as_secs().to_string());
-    command.arg(job.command.get_program()).args(job.command.get_args()).env("PULSAR_TEST_LOGS", logs);
-    command.envs(job.command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let (mut command, output) = (
+        Command::new("/proc/self/exe"),
+        File::create(logs.join("output"))?,
+    );
+    command
+        .arg0("ci")
+        .arg("--supervise")
+        .arg(job.limit.as_secs().to_string());
+    command
+        .arg(job.command.get_program())
+        .args(job.command.get_args())
+        .env("PULSAR_TEST_LOGS", logs);
+    command.envs(
+        job.command
+            .get_envs()
+            .filter_map(|(name, value)| Some((name, value?))),
+    );
     command.current_dir(job.command.get_current_dir().unwrap_or(Path::new(".")));
-    command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+    command
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output);
     let yields = !job.lane.has_clusters();
     // SAFETY: the closure makes only system calls, and allocates nothing.
     unsafe { command.pre_exec(move || begin_session(yields)) };
@@ -271,7 +363,10 @@ fn execute(job: &Job, logs: &Path) -> std::io::Result<(bool, f64)> {
     // SAFETY: both pointers lead to local variables.
     nix::errno::Errno::result(unsafe { nix::libc::wait4(pid, &mut status, 0, &mut usage) })?;
     let seconds = |time: nix::libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 / 1e6;
-    Ok((status == 0, seconds(usage.ru_utime) + seconds(usage.ru_stime)))
+    Ok((
+        status == 0,
+        seconds(usage.ru_utime) + seconds(usage.ru_stime),
+    ))
 }
 
 #[cfg(test)]
@@ -280,21 +375,38 @@ mod tests {
 
     #[test]
     fn waiting_clusters_leave_space_for_more() {
-        let admitted = |load| (0..).take_while(|n| may_start((Lane::Cluster, load), &vec![(Lane::Cluster, load); *n], 2)).count();
+        let admitted = |load| {
+            (0..)
+                .take_while(|n| {
+                    may_start((Lane::Cluster, load), &vec![(Lane::Cluster, load); *n], 2)
+                })
+                .count()
+        };
         assert_eq!([0.05, 0.35, 0.7, 1.9].map(admitted), [6, 4, 2, 1]);
     }
 
     #[test]
     fn a_skipped_check_has_not_passed() {
         let output = format!("running 1 test\ntest a ... {NOT_RUN}criu is not installed\nok\n");
-        assert_eq!(judge(true, false, &output), (Verdict::Skipped, "criu is not installed".into()));
-        assert_eq!([judge(false, false, &output).0, judge(true, false, "ok\n").0], [Verdict::Failed, Verdict::Passed]);
+        assert_eq!(
+            judge(true, false, &output),
+            (Verdict::Skipped, "criu is not installed".into())
+        );
+        assert_eq!(
+            [judge(false, false, &output).0, judge(true, false, "ok\n").0],
+            [Verdict::Failed, Verdict::Passed]
+        );
     }
 
     #[test]
     fn a_lonely_test_meets_no_cluster() {
-        let [alone, cluster, cargo] = [Lane::Alone, Lane::Cluster, Lane::Cargo].map(|lane| (lane, 0.0));
-        assert!(!may_start(alone, &[cluster], 2) && !may_start(cluster, &[alone], 2) && !may_start(alone, &[alone], 2));
+        let [alone, cluster, cargo] =
+            [Lane::Alone, Lane::Cluster, Lane::Cargo].map(|lane| (lane, 0.0));
+        assert!(
+            !may_start(alone, &[cluster], 2)
+                && !may_start(cluster, &[alone], 2)
+                && !may_start(alone, &[alone], 2)
+        );
         assert!(may_start(alone, &[cargo], 2) && may_start(cargo, &[alone], 2));
     }
 }

@@ -1,4 +1,5 @@
-//! A run of `ci long`. It builds all checks first, leaves out those that have passed before, and records the others as they end.
+//! A run of `ci long`. It builds all checks first, leaves out those that have passed before, and
+//! records the others as they end.
 
 use crate::budget::Times;
 use crate::jobs::{self, Job, Outcome, Verdict, Watcher};
@@ -38,7 +39,12 @@ pub(crate) struct Long<'a> {
 
 impl<'a> Long<'a> {
     /// Opens the journal in `dir`, and removes what a killed run has left.
-    pub(crate) fn open(plan: &'a Plan, reuse: Reuse, known: &'a Times, dir: &Path) -> io::Result<Long<'a>> {
+    pub(crate) fn open(
+        plan: &'a Plan,
+        reuse: Reuse,
+        known: &'a Times,
+        dir: &Path,
+    ) -> io::Result<Long<'a>> {
         fs::create_dir_all(dir)?;
         let (mut journal, link) = (Journal::open(&dir.join("journal"))?, dir.join("scratch"));
         if let Ok(scratch) = fs::read_link(&link) {
@@ -50,36 +56,88 @@ impl<'a> Long<'a> {
             journal.clear()?;
             let _ = fs::remove_dir_all(dir.join("logs"));
         }
-        let logs = (1..).map(|run: u32| dir.join(format!("logs/{run}"))).find(|logs| !logs.exists()).unwrap_or_default();
+        let logs = (1..)
+            .map(|run: u32| dir.join(format!("logs/{run}")))
+            .find(|logs| !logs.exists())
+            .unwrap_or_default();
         let (hasher, begun) = (Hasher::new(&plan.root, &base())?, clock());
-        let (source, progress, passed_on) = (hasher.source()?, Progress::default(), BTreeMap::new());
-        Ok(Long { plan, reuse, known, journal, hasher, source, looked: Some(begun), progress, begun, logs, passed_on })
+        let (source, progress, passed_on) =
+            (hasher.source()?, Progress::default(), BTreeMap::new());
+        Ok(Long {
+            plan,
+            reuse,
+            known,
+            journal,
+            hasher,
+            source,
+            looked: Some(begun),
+            progress,
+            begun,
+            logs,
+            passed_on,
+        })
     }
 
     pub(crate) fn run(&mut self) -> Result<Vec<Outcome>, String> {
         println!("This run tests {}.", self.source.label);
         if self.reuse == Reuse::SameSource && self.journal.knows_other_than(&self.source) {
-            println!("The results of other sources do not count. './ci long --after-mend' would accept them.");
+            println!(
+                "The results of other sources do not count. './ci long --after-mend' would accept \
+                 them."
+            );
         }
         let (logs, known) = (self.logs.clone(), self.known);
-        let mut outcomes = jobs::run(vec![self.plan.build()], || Ok(Vec::new()), known, &logs, &mut jobs::Plain)?;
-        if outcomes.iter().any(|outcome| outcome.verdict != Verdict::Passed) {
+        let mut outcomes = jobs::run(
+            vec![self.plan.build()],
+            || Ok(Vec::new()),
+            known,
+            &logs,
+            &mut jobs::Plain,
+        )?;
+        if outcomes
+            .iter()
+            .any(|outcome| outcome.verdict != Verdict::Passed)
+        {
             return Ok(outcomes);
         }
         let (built, mut left) = (outcomes.len(), Vec::new());
-        for job in self.plan.early_jobs()?.into_iter().chain(self.plan.later_jobs()?) {
+        for job in self
+            .plan
+            .early_jobs()?
+            .into_iter()
+            .chain(self.plan.later_jobs()?)
+        {
             let work_s = job.expected(known).processor_s;
             self.progress.expect(work_s);
-            let Some(Entry { source, cost, .. }) = self.journal.pass(&job.to_string(), &self.source, self.reuse_for(&job)) else {
+            let Some(Entry { source, cost, .. }) =
+                self.journal
+                    .pass(&job.to_string(), &self.source, self.reuse_for(&job))
+            else {
                 left.push(job);
                 continue;
             };
-            let label = if source.id == self.source.id { &self.source.label } else { &source.label };
-            self.passed_on.entry(label.clone()).or_default().push(job.to_string());
+            let label = if source.id == self.source.id {
+                &self.source.label
+            } else {
+                &source.label
+            };
+            self.passed_on
+                .entry(label.clone())
+                .or_default()
+                .push(job.to_string());
             self.progress.end(work_s);
-            outcomes.push(Outcome { job, verdict: Verdict::Earlier, cost: *cost, why: String::new() });
+            outcomes.push(Outcome {
+                job,
+                verdict: Verdict::Earlier,
+                cost: *cost,
+                why: String::new(),
+            });
         }
-        println!("{} checks have passed in earlier runs, and {} are left.", outcomes.len() - built, left.len());
+        println!(
+            "{} checks have passed in earlier runs, and {} are left.",
+            outcomes.len() - built,
+            left.len()
+        );
         let ran = jobs::run(left, || Ok(Vec::new()), known, &logs, self)?;
         outcomes.extend(ran.into_iter().map(|outcome| jobs::repeat(outcome, &logs)));
         Ok(outcomes)
@@ -88,16 +146,27 @@ impl<'a> Long<'a> {
     /// Each mend needs its own formatting and lints, and these cost little.
     fn reuse_for(&self, job: &Job) -> Reuse {
         let is_lint = ["fmt", "clippy"].contains(&job.step) && job.depth != Depth::Long;
-        if is_lint && self.reuse == Reuse::AnySource { Reuse::SameSource } else { self.reuse }
+        if is_lint && self.reuse == Reuse::AnySource {
+            Reuse::SameSource
+        } else {
+            self.reuse
+        }
     }
 
-    /// Whether the checks have all seen the source that the run began with. Many read scripts from the checkout.
+    /// Whether the checks have all seen the source that the run began with. Many read scripts from
+    /// the checkout.
     fn is_unchanged(&mut self, every: Duration) -> bool {
         if self.looked.is_some_and(|looked| clock() >= looked + every) {
-            let changed = self.hasher.changed_since(&self.source).unwrap_or_else(|error| vec![error.to_string()]);
+            let changed = self
+                .hasher
+                .changed_since(&self.source)
+                .unwrap_or_else(|error| vec![error.to_string()]);
             self.looked = changed.is_empty().then(clock);
             if let Some(file) = changed.first() {
-                println!("WARNING: the checkout has changed ({file}). So the further results count only with --after-mend.");
+                println!(
+                    "WARNING: the checkout has changed ({file}). So the further results count \
+                     only with --after-mend."
+                );
                 self.source.id += CHANGED;
                 self.source.label += CHANGED;
             }
@@ -105,31 +174,58 @@ impl<'a> Long<'a> {
         self.looked.is_some()
     }
 
-    /// Lists the results that stem from earlier runs. Returns whether the source has stayed the same.
+    /// Lists the results that stem from earlier runs. Returns whether the source has stayed the
+    /// same.
     pub(crate) fn summarise(&mut self, outcomes: &[Outcome]) -> bool {
-        let passed = outcomes.iter().filter(|outcome| matches!(outcome.verdict, Verdict::Passed | Verdict::Earlier));
-        for outcome in passed.filter(|outcome| self.journal.has_failed(&outcome.job.to_string(), &self.source)) {
-            println!("FAILED IN AN EARLIER RUN of this source, and passed later: {}", outcome.job);
+        let passed = outcomes
+            .iter()
+            .filter(|outcome| matches!(outcome.verdict, Verdict::Passed | Verdict::Earlier));
+        for outcome in passed.filter(|outcome| {
+            self.journal
+                .has_failed(&outcome.job.to_string(), &self.source)
+        }) {
+            println!(
+                "FAILED IN AN EARLIER RUN of this source, and passed later: {}",
+                outcome.job
+            );
         }
         let own = self.source.label.trim_end_matches(CHANGED);
         let (file, mut list) = (self.logs.join("passed-earlier.txt"), String::new());
         for (label, checks) in &self.passed_on {
-            let whose = if *label == own { "this source" } else { "ANOTHER SOURCE" };
+            let whose = if *label == own {
+                "this source"
+            } else {
+                "ANOTHER SOURCE"
+            };
             let mut steps = BTreeMap::<&str, usize>::new();
-            checks.iter().for_each(|check| *steps.entry(check.split(' ').next().unwrap_or_default()).or_default() += 1);
-            let steps = Vec::from_iter(steps.iter().map(|(step, count)| format!("{step} {count}"))).join(", ");
-            println!("SKIPPED: {} checks passed earlier on {whose}, {label}: {steps}", checks.len());
+            checks.iter().for_each(|check| {
+                *steps
+                    .entry(check.split(' ').next().unwrap_or_default())
+                    .or_default() += 1
+            });
+            let steps = Vec::from_iter(steps.iter().map(|(step, count)| format!("{step} {count}")))
+                .join(", ");
+            println!(
+                "SKIPPED: {} checks passed earlier on {whose}, {label}: {steps}",
+                checks.len()
+            );
             list.extend(checks.iter().map(|check| format!("{label}: {check}\n")));
         }
         if !list.is_empty() && fs::write(&file, list).is_ok() {
             println!("{} names each of them.", file.display());
         }
         if self.plan.is_whole() {
-            println!("SKIPPED: the step '{PACKAGES}', whose builds take an hour; './ci long {PACKAGES}' runs it");
+            println!(
+                "SKIPPED: the step '{PACKAGES}', whose builds take an hour; './ci long \
+                 {PACKAGES}' runs it"
+            );
         }
         let is_unchanged = self.is_unchanged(Duration::ZERO);
         if !is_unchanged {
-            println!("FAILED: the checkout has changed during the run; './ci long --after-mend' accepts that");
+            println!(
+                "FAILED: the checkout has changed during the run; './ci long --after-mend' \
+                 accepts that"
+            );
         }
         is_unchanged
     }
@@ -137,18 +233,31 @@ impl<'a> Long<'a> {
 
 impl Watcher for Long<'_> {
     fn ended(&mut self, outcome: &Outcome) {
-        self.progress.end(outcome.job.expected(self.known).processor_s);
+        self.progress
+            .end(outcome.job.expected(self.known).processor_s);
         if outcome.verdict != Verdict::Skipped {
             self.is_unchanged(LOOK_EVERY);
             let (has_passed, check) = (outcome.verdict == Verdict::Passed, outcome.job.to_string());
-            if let Err(error) = self.journal.add(&Entry { has_passed, source: self.source.clone(), cost: outcome.cost, check }) {
+            if let Err(error) = self.journal.add(&Entry {
+                has_passed,
+                source: self.source.clone(),
+                cost: outcome.cost,
+                check,
+            }) {
                 println!("WARNING: the journal lacks the next result: {error}");
             }
         }
-        println!("{}{outcome:#}", self.progress.show(clock().saturating_sub(self.begun)));
+        println!(
+            "{}{outcome:#}",
+            self.progress.show(clock().saturating_sub(self.begun))
+        );
     }
 
     fn waits(&mut self, running: &[&str]) {
-        println!("{}running: {}", self.progress.show(clock().saturating_sub(self.begun)), running.join("; "));
+        println!(
+            "{}running: {}",
+            self.progress.show(clock().saturating_sub(self.begun)),
+            running.join("; ")
+        );
     }
 }

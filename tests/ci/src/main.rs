@@ -1,8 +1,10 @@
-//! Runs the checks of the project. The script `ci` at the top of the checkout installs what they need, builds what real clusters
-//! need, and starts this program. It passes its options for cargo after `--`.
+//! Runs the checks of the project. The script `ci` at the top of the checkout installs what they
+//! need, builds what real clusters need, and starts this program. It passes its options for cargo
+//! after `--`.
 //!
-//! The last line is `N passed, N failed`. The program fails if any check did. A check that cannot run on this machine counts
-//! as neither, and the lines above name it. With PULSAR_TEST_ALL set, a missing program that the script installs is a failure.
+//! The last line is `N passed, N failed`. The program fails if any check did. A check that cannot
+//! run on this machine counts as neither, and the lines above name it. With PULSAR_TEST_ALL set, a
+//! missing program that the script installs is a failure.
 
 mod budget;
 mod jobs;
@@ -26,7 +28,8 @@ use std::process::{Command, ExitCode};
 use steps::{Depth, PACKAGES, Plan, STEPS};
 
 const BUDGET: &str = "tests/ci/budget.txt";
-/// The costs of the checks that only `ci long` has. They decide the order, and how many clusters run at once.
+/// The costs of the checks that only `ci long` has. They decide the order, and how many clusters
+/// run at once.
 const LONG_COSTS: &str = "tests/ci/long.txt";
 const USAGE: &str = "\
 usage: ci [quick | long [--afresh | --after-mend]] [STEP…] [--only TEXT]…
@@ -44,25 +47,55 @@ usage: ci [quick | long [--afresh | --after-mend]] [STEP…] [--only TEXT]…
 The steps:";
 
 fn usage() -> String {
-    STEPS.iter().fold(USAGE.into(), |text, (name, what)| format!("{text}\n  {name:10} {what}"))
+    STEPS.iter().fold(USAGE.into(), |text, (name, what)| {
+        format!("{text}\n  {name:10} {what}")
+    })
 }
 
 fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new(".")).to_owned();
-    let mut plan =
-        Plan { root, depth: Depth::Full, steps: Vec::new(), only: Vec::new(), repeats: true, reuse: None, cargo: Vec::new() };
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .unwrap_or(Path::new("."))
+        .to_owned();
+    let mut plan = Plan {
+        root,
+        depth: Depth::Full,
+        steps: Vec::new(),
+        only: Vec::new(),
+        repeats: true,
+        reuse: None,
+        cargo: Vec::new(),
+    };
     let mut reuse = None;
     while let Some(arg) = args.next() {
         match &*arg {
             "quick" => plan.depth = Depth::Quick,
-            "long" => plan = Plan { depth: Depth::Long, reuse: Some(Reuse::SameSource), ..plan },
+            "long" => {
+                plan = Plan {
+                    depth: Depth::Long,
+                    reuse: Some(Reuse::SameSource),
+                    ..plan
+                }
+            }
             "--afresh" | "--after-mend" => {
-                if reuse.replace(if arg == "--afresh" { Reuse::Nothing } else { Reuse::AnySource }).is_some() {
+                if reuse
+                    .replace(if arg == "--afresh" {
+                        Reuse::Nothing
+                    } else {
+                        Reuse::AnySource
+                    })
+                    .is_some()
+                {
                     return Err("give only one of --afresh and --after-mend".into());
                 }
             }
             "test" | "--only" => {
-                plan.only.push(args.next().filter(|text| text != "--").ok_or(format!("{arg} needs a part of a name"))?);
+                plan.only.push(
+                    args.next()
+                        .filter(|text| text != "--")
+                        .ok_or(format!("{arg} needs a part of a name"))?,
+                );
                 if arg == "test" {
                     plan = Plan {
                         depth: Depth::Long,
@@ -80,7 +113,10 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Plan, String> {
     if reuse.is_some() && plan.reuse.is_none() {
         return Err("only 'ci long' has --afresh and --after-mend".into());
     }
-    Ok(Plan { reuse: reuse.or(plan.reuse), ..plan })
+    Ok(Plan {
+        reuse: reuse.or(plan.reuse),
+        ..plan
+    })
 }
 
 fn main() -> ExitCode {
@@ -91,10 +127,15 @@ fn main() -> ExitCode {
     {
         let mut check = Command::new(program);
         check.args(rest);
-        let has_passed = supervisor::supervise(limit_s, check).inspect_err(|error| println!("ci: {error}")).unwrap_or(false);
+        let has_passed = supervisor::supervise(limit_s, check)
+            .inspect_err(|error| println!("ci: {error}"))
+            .unwrap_or(false);
         return ExitCode::from(u8::from(!has_passed));
     }
-    if args.iter().any(|arg| ["--list", "--help", "-h"].contains(&&**arg)) {
+    if args
+        .iter()
+        .any(|arg| ["--list", "--help", "-h"].contains(&&**arg))
+    {
         println!("{}", usage());
         return ExitCode::SUCCESS;
     }
@@ -116,32 +157,74 @@ fn check(plan: &Plan) -> Result<bool, String> {
     let begun = clock();
     machine::check(plan)?;
     let read = |file| fs::read_to_string(plan.root.join(file)).unwrap_or_default();
-    let (budget, known) = (Times::parse(&read(BUDGET)), Times::parse(&(read(LONG_COSTS) + &read(BUDGET))));
+    let (budget, known) = (
+        Times::parse(&read(BUDGET)),
+        Times::parse(&(read(LONG_COSTS) + &read(BUDGET))),
+    );
     let dir = logs().with_file_name("ci-long");
-    let long = plan.reuse.map(|reuse| Long::open(plan, reuse, &known, &dir)).transpose();
+    let long = plan
+        .reuse
+        .map(|reuse| Long::open(plan, reuse, &known, &dir))
+        .transpose();
     let mut long = long.map_err(|error| format!("{}: {error}", dir.display()))?;
     let logs = long.as_ref().map_or_else(logs, |long| long.logs.clone());
     let _ = fs::remove_dir_all(&logs);
-    fs::create_dir_all(&logs).map_err(|error| format!("cannot create {}: {error}", logs.display()))?;
+    fs::create_dir_all(&logs)
+        .map_err(|error| format!("cannot create {}: {error}", logs.display()))?;
     let outcomes = match &mut long {
         Some(long) => long.run()?,
         None => {
-            let outcomes = jobs::run(plan.first_jobs()?, || plan.later_jobs(), &known, &logs, &mut jobs::Plain)?;
-            outcomes.into_iter().map(|outcome| if plan.repeats { jobs::repeat(outcome, &logs) } else { outcome }).collect()
+            let outcomes = jobs::run(
+                plan.first_jobs()?,
+                || plan.later_jobs(),
+                &known,
+                &logs,
+                &mut jobs::Plain,
+            )?;
+            outcomes
+                .into_iter()
+                .map(|outcome| {
+                    if plan.repeats {
+                        jobs::repeat(outcome, &logs)
+                    } else {
+                        outcome
+                    }
+                })
+                .collect()
         }
     };
-    if outcomes.iter().all(|outcome| outcome.job.step == "build" && outcome.verdict == Verdict::Passed) && plan.steps != ["build"]
+    if outcomes
+        .iter()
+        .all(|outcome| outcome.job.step == "build" && outcome.verdict == Verdict::Passed)
+        && plan.steps != ["build"]
     {
-        return Err(format!("no check has '{}' in its name", plan.only.join("' or '")));
+        return Err(format!(
+            "no check has '{}' in its name",
+            plan.only.join("' or '")
+        ));
     }
     let has_grown = !account(plan, &outcomes, &budget, &logs)?;
-    let is_notable = |outcome: &&Outcome| !matches!(outcome.verdict, Verdict::Passed | Verdict::Earlier);
-    outcomes.iter().filter(is_notable).for_each(|outcome| println!("{outcome}"));
+    let is_notable =
+        |outcome: &&Outcome| !matches!(outcome.verdict, Verdict::Passed | Verdict::Earlier);
+    outcomes
+        .iter()
+        .filter(is_notable)
+        .for_each(|outcome| println!("{outcome}"));
     let has_changed = long.is_some_and(|mut long| !long.summarise(&outcomes));
-    println!("logs: {}; the checks took {} s", logs.display(), clock().saturating_sub(begun).as_secs());
-    // A test that fails now and then is a bug, and so is a broken budget. Neither must block other work, but neither must stay.
+    println!(
+        "logs: {}; the checks took {} s",
+        logs.display(),
+        clock().saturating_sub(begun).as_secs()
+    );
+    // A test that fails now and then is a bug, and so is a broken budget. Neither must block other
+    // work, but neither must stay.
     let is_strict = plan.depth == Depth::Long;
-    let count = |verdict| outcomes.iter().filter(|outcome| outcome.verdict == verdict).count();
+    let count = |verdict| {
+        outcomes
+            .iter()
+            .filter(|outcome| outcome.verdict == verdict)
+            .count()
+    };
     let failed = count(Verdict::Failed) + if is_strict { count(Verdict::Flaky) } else { 0 };
     let passed = outcomes.len() - failed - count(Verdict::Skipped);
     let failed = failed + usize::from(is_strict && has_grown) + usize::from(has_changed);
@@ -149,12 +232,18 @@ fn check(plan: &Plan) -> Result<bool, String> {
     Ok(failed == 0)
 }
 
-/// Prints the costs, and writes those of a whole run into `logs`. Returns whether they keep the budget.
+/// Prints the costs, and writes those of a whole run into `logs`. Returns whether they keep the
+/// budget.
 fn account(plan: &Plan, outcomes: &[Outcome], budget: &Times, logs: &Path) -> Result<bool, String> {
-    let compilers = std::env::var_os("PULSAR_TIMES").and_then(|log| fs::read_to_string(log).ok()).unwrap_or_default();
+    let compilers = std::env::var_os("PULSAR_TIMES")
+        .and_then(|log| fs::read_to_string(log).ok())
+        .unwrap_or_default();
     let times = |depth| {
         let checks = outcomes.iter().filter(|outcome| outcome.job.depth <= depth);
-        Times::of_run(checks.map(|outcome| (outcome.job.step, &*outcome.job.name, outcome.cost)), &compilers)
+        Times::of_run(
+            checks.map(|outcome| (outcome.job.step, &*outcome.job.name, outcome.cost)),
+            &compilers,
+        )
     };
     summarise(outcomes, &times(Depth::Long));
     if !plan.is_whole() {
@@ -162,7 +251,8 @@ fn account(plan: &Plan, outcomes: &[Outcome], budget: &Times, logs: &Path) -> Re
     }
     let write = |name, times: &Times| {
         let file = logs.join(name);
-        fs::write(&file, times.to_string()).map_err(|error| format!("cannot write {}: {error}", file.display()))
+        fs::write(&file, times.to_string())
+            .map_err(|error| format!("cannot write {}: {error}", file.display()))
     };
     let usual = times(Depth::Full);
     write("times.txt", &usual)?;
@@ -176,15 +266,36 @@ fn summarise(outcomes: &[Outcome], times: &Times) {
     println!("\nThe dearest, in processor seconds:");
     let mut dearest = Vec::from_iter(times.rows());
     dearest.sort_by(|a, b| b.2.total_cmp(&a.2));
-    dearest.iter().take(10).for_each(|(step, name, seconds)| println!("{seconds:7.1}  {step:8} {name}"));
-    println!("\n{:10} {:>6} {:>8} {:>12}", "step", "checks", "seconds", "processor s");
-    for (step, _) in STEPS.iter().filter(|(step, _)| times.rows().any(|row| row.0 == *step)) {
+    dearest
+        .iter()
+        .take(10)
+        .for_each(|(step, name, seconds)| println!("{seconds:7.1}  {step:8} {name}"));
+    println!(
+        "\n{:10} {:>6} {:>8} {:>12}",
+        "step", "checks", "seconds", "processor s"
+    );
+    for (step, _) in STEPS
+        .iter()
+        .filter(|(step, _)| times.rows().any(|row| row.0 == *step))
+    {
         let own = Vec::from_iter(outcomes.iter().filter(|outcome| outcome.job.step == *step));
-        let took = own.iter().fold(0.0, |sum, outcome| sum + outcome.cost.wall_s);
-        let worked: f64 = times.rows().filter(|row| row.0 == *step).map(|row| row.2).sum();
+        let took = own
+            .iter()
+            .fold(0.0, |sum, outcome| sum + outcome.cost.wall_s);
+        let worked: f64 = times
+            .rows()
+            .filter(|row| row.0 == *step)
+            .map(|row| row.2)
+            .sum();
         println!("{step:10} {:6} {took:8.0} {worked:12.0}", own.len());
     }
-    println!("{:10} {:6} {:8} {:12.0}\n", "all", outcomes.len(), "", times.sum());
+    println!(
+        "{:10} {:6} {:8} {:12.0}\n",
+        "all",
+        outcomes.len(),
+        "",
+        times.sum()
+    );
 }
 
 fn keeps_budget(times: &Times, budget: &Times) -> bool {
@@ -192,10 +303,20 @@ fn keeps_budget(times: &Times, budget: &Times) -> bool {
         println!("WARNING: {BUDGET} lacks the times of these checks; './ci renew' records them");
         return false;
     };
-    println!("The processor time differs from the budget by {:+.0} %, apart from this machine's speed.", 100.0 * growth.share);
+    println!(
+        "The processor time differs from the budget by {:+.0} %, apart from this machine's speed.",
+        100.0 * growth.share
+    );
     if growth.share > GROWTH_MAX {
-        println!("WARNING: that is too much. Make checks cheaper, move some to 'ci long', or accept the cost with './ci renew'.");
-        growth.rows.iter().take(10).for_each(|(seconds, name)| println!("{seconds:+7.1}  {name}"));
+        println!(
+            "WARNING: that is too much. Make checks cheaper, move some to 'ci long', or accept \
+             the cost with './ci renew'."
+        );
+        growth
+            .rows
+            .iter()
+            .take(10)
+            .for_each(|(seconds, name)| println!("{seconds:+7.1}  {name}"));
     }
     growth.share <= GROWTH_MAX
 }

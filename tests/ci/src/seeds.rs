@@ -1,4 +1,5 @@
-//! The runs of the simulator: seeds that are the same each time, seeds that failed once, and seeds that depend on the commit.
+//! The runs of the simulator: seeds that are the same each time, seeds that failed once, and seeds
+//! that depend on the commit.
 
 use crate::steps::Depth;
 use std::path::Path;
@@ -13,9 +14,21 @@ const FIXED: [(&str, u64, [u64; 3]); 24] = [
     ("--mode lasting --nodes 5", 201, [0, 1, 20]),
     ("--steps 200 --faults none", 1, [0, 1, 20]),
     ("--steps 150 --faults none --mode exact", 1, [1, 6, 20]),
-    ("--steps 150 --faults none --mode exact --nodes 1", 21, [0, 3, 10]),
-    ("--steps 150 --faults none --mode exact --nodes 2", 31, [0, 3, 10]),
-    ("--steps 150 --faults none --mode exact --nodes 4", 41, [0, 2, 6]),
+    (
+        "--steps 150 --faults none --mode exact --nodes 1",
+        21,
+        [0, 3, 10],
+    ),
+    (
+        "--steps 150 --faults none --mode exact --nodes 2",
+        31,
+        [0, 3, 10],
+    ),
+    (
+        "--steps 150 --faults none --mode exact --nodes 4",
+        41,
+        [0, 2, 6],
+    ),
     ("--mode exact --nodes 4", 1, [0, 3, 6]),
     ("--mode services --steps 30", 1, [2, 2, 100]),
     ("--mode services --steps 30 --nodes 5", 501, [0, 1, 20]),
@@ -53,7 +66,10 @@ const REGRESSIONS: [&str; 16] = [
 ];
 
 /// Like `FIXED`. The first seed is added to that of the commit.
-const FRESH: [(&str, u64, [u64; 3]); 2] = [("--steps 150", 0, [0, 1, 15]), ("--nodes 5", 1000, [0, 1, 8])];
+const FRESH: [(&str, u64, [u64; 3]); 2] = [
+    ("--steps 150", 0, [0, 1, 15]),
+    ("--nodes 5", 1000, [0, 1, 8]),
+];
 
 /// These take long. The single seeds have each found a bug.
 const LONG: [&str; 8] = [
@@ -78,23 +94,44 @@ pub(crate) struct Run {
     pub(crate) explores: bool,
 }
 
-/// `ci long` has the very runs of `ci` beside its own, so that it can compare their cost with the budget. `PULSAR_SEED_FACTOR`
-/// multiplies its numbers of seeds.
+/// `ci long` has the very runs of `ci` beside its own, so that it can compare their cost with the
+/// budget. `PULSAR_SEED_FACTOR` multiplies its numbers of seeds.
 pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<Run> {
-    let fixed = |args: String, depth| Run { name: format!("sim {}", args.trim_end()), args, depth, explores: false };
+    let fixed = |args: String, depth| Run {
+        name: format!("sim {}", args.trim_end()),
+        args,
+        depth,
+        explores: false,
+    };
     let factor = u64::from(harness::size("PULSAR_SEED_FACTOR", 1));
     let mut runs = Vec::from_iter(REGRESSIONS.map(|args| fixed(args.into(), Depth::Full)));
     runs.extend(LONG.map(|args| fixed(args.into(), Depth::Long)));
     for (table, commit) in [(&FIXED[..], None), (&FRESH[..], Some(seed_of_commit(root)))] {
         for &(options, first, [quick, full, long]) in table {
-            let usual = if depth == Depth::Quick { (Depth::Quick, 0..quick) } else { (Depth::Full, 0..full) };
-            for (depth, seeds) in [usual, (Depth::Long, full..long * factor)].into_iter().filter(|(_, seeds)| !seeds.is_empty()) {
-                let args = |base| format!("--seeds {}..{} {options}", base + first + seeds.start, base + first + seeds.end);
+            let usual = if depth == Depth::Quick {
+                (Depth::Quick, 0..quick)
+            } else {
+                (Depth::Full, 0..full)
+            };
+            for (depth, seeds) in [usual, (Depth::Long, full..long * factor)]
+                .into_iter()
+                .filter(|(_, seeds)| !seeds.is_empty())
+            {
+                let args = |base| {
+                    format!(
+                        "--seeds {}..{} {options}",
+                        base + first + seeds.start,
+                        base + first + seeds.end
+                    )
+                };
                 runs.push(match commit {
                     None => fixed(args(0), depth),
-                    Some(base) => {
-                        Run { name: format!("sim {} (from the commit's seed)", args(0)), args: args(base), depth, explores: true }
-                    }
+                    Some(base) => Run {
+                        name: format!("sim {} (from the commit's seed)", args(0)),
+                        args: args(base),
+                        depth,
+                        explores: true,
+                    },
                 });
             }
         }
@@ -103,7 +140,12 @@ pub(crate) fn runs(root: &Path, depth: Depth) -> Vec<Run> {
 }
 
 fn seed_of_commit(root: &Path) -> u64 {
-    let output = Command::new("git").args(["rev-parse", "HEAD"]).current_dir(root).output();
-    let text = output.map(|o| String::from_utf8_lossy(&o.stdout).into_owned()).unwrap_or_default();
+    let output = Command::new("git")
+        .args(["rev-parse", "HEAD"])
+        .current_dir(root)
+        .output();
+    let text = output
+        .map(|o| String::from_utf8_lossy(&o.stdout).into_owned())
+        .unwrap_or_default();
     u64::from_str_radix(text.get(..7).unwrap_or("0"), 16).unwrap_or(0) + 1_000_000
 }

@@ -1,4 +1,5 @@
-//! Names what a run tests: the contents of all files that git does not ignore, and the variables that change the checks.
+//! Names what a run tests: the contents of all files that git does not ignore, and the variables
+//! that change the checks.
 
 use std::io;
 use std::path::Path;
@@ -6,8 +7,14 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// The script `ci` sets these, and they change no check.
-const PLACES: [&str; 6] =
-    ["PULSAR_PROGRAMS", "PULSAR_RUSTC_WRAPPER", "PULSAR_TEST_ALL", "PULSAR_TEST_DIR", "PULSAR_TEST_LOGS", "PULSAR_TIMES"];
+const PLACES: [&str; 6] = [
+    "PULSAR_PROGRAMS",
+    "PULSAR_RUSTC_WRAPPER",
+    "PULSAR_TEST_ALL",
+    "PULSAR_TEST_DIR",
+    "PULSAR_TEST_LOGS",
+    "PULSAR_TIMES",
+];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Source {
@@ -17,7 +24,8 @@ pub(crate) struct Source {
     pub(crate) label: String,
 }
 
-/// Hashes a checkout with a repository of its own. So root leaves no file in the user's, and a tarball works too.
+/// Hashes a checkout with a repository of its own. So root leaves no file in the user's, and a
+/// tarball works too.
 pub(crate) struct Hasher<'a> {
     root: &'a Path,
     repository: TempDir,
@@ -37,34 +45,54 @@ impl Hasher<'_> {
         let tree = git(self.root, &[&repository, "write-tree"])?;
         let head = |args| git(self.root, args).ok();
         let files = match head(&["log", "-1", "--format=%h"]) {
-            Some(commit) if head(&["rev-parse", "HEAD^{tree}"]).as_ref() == Some(&tree) => format!("commit {commit}"),
+            Some(commit) if head(&["rev-parse", "HEAD^{tree}"]).as_ref() == Some(&tree) => {
+                format!("commit {commit}")
+            }
             Some(commit) => format!("commit {commit} with changes (tree {tree:.7})"),
             None => format!("tree {tree:.7}"),
         };
-        let variables = variables(std::env::vars_os().map(|(name, value)| format!("{}={}", name.display(), value.display())));
-        Ok(Source { id: format!("{tree} {variables}"), label: files + &variables })
+        let variables = variables(
+            std::env::vars_os()
+                .map(|(name, value)| format!("{}={}", name.display(), value.display())),
+        );
+        Ok(Source {
+            id: format!("{tree} {variables}"),
+            label: files + &variables,
+        })
     }
 
     /// The files that differ from a source that this hasher has named.
     pub(crate) fn changed_since(&self, before: &Source) -> io::Result<Vec<String>> {
         let now = self.source()?;
-        let [before, now] = [before, &now].map(|source| source.id.split(' ').next().unwrap_or_default());
-        let names = git(self.repository.path(), &["--git-dir=.", "diff-tree", "-r", "--name-only", before, now])?;
+        let [before, now] =
+            [before, &now].map(|source| source.id.split(' ').next().unwrap_or_default());
+        let names = git(
+            self.repository.path(),
+            &["--git-dir=.", "diff-tree", "-r", "--name-only", before, now],
+        )?;
         Ok(names.lines().map(String::from).collect())
     }
 }
 
 fn variables(all: impl Iterator<Item = String>) -> String {
     let is_place = |name: &str| PLACES.contains(&name);
-    let mut own = Vec::from_iter(all.filter(|pair| pair.starts_with("PULSAR_") && !pair.split('=').take(1).any(is_place)));
+    let mut own = Vec::from_iter(
+        all.filter(|pair| pair.starts_with("PULSAR_") && !pair.split('=').take(1).any(is_place)),
+    );
     own.sort();
-    own.iter().map(|pair| format!(", {}", pair.escape_debug())).collect()
+    own.iter()
+        .map(|pair| format!(", {}", pair.escape_debug()))
+        .collect()
 }
 
 fn git(dir: &Path, args: &[&str]) -> io::Result<String> {
     let output = Command::new("git").args(args).current_dir(dir).output()?;
     if !output.status.success() {
-        return Err(io::Error::other(format!("git {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim())));
+        return Err(io::Error::other(format!(
+            "git {}: {}",
+            args.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().into())
 }
@@ -84,10 +112,22 @@ mod tests {
         };
         let first = after("echo target >.gitignore; echo one >file");
         let committed = after("git init -q; git add .; git commit -qm one; touch file target");
-        assert!(committed.id == first.id && committed.label.starts_with("commit") && !committed.label.contains("changes"));
-        for change in ["echo two >file", "echo one >file; touch new", "rm new; chmod +x file", "rm file"] {
+        assert!(
+            committed.id == first.id
+                && committed.label.starts_with("commit")
+                && !committed.label.contains("changes")
+        );
+        for change in [
+            "echo two >file",
+            "echo one >file; touch new",
+            "rm new; chmod +x file",
+            "rm file",
+        ] {
             let changed = after(change);
-            assert!(changed.id != first.id && changed.label.contains("with changes"), "{change}");
+            assert!(
+                changed.id != first.id && changed.label.contains("with changes"),
+                "{change}"
+            );
         }
         assert_eq!(hasher.changed_since(&first).unwrap(), ["file"]);
         assert_eq!(after("git checkout -q file"), committed);
@@ -96,7 +136,15 @@ mod tests {
 
     #[test]
     fn sizes_belong_to_the_source() {
-        let all = ["PULSAR_TEST_DIR=/a", "PULSAR_SEEDS=9", "HOME=/b", "PULSAR_ROUNDS=2\t0"];
-        assert_eq!(variables(all.into_iter().map(String::from)), ", PULSAR_ROUNDS=2\\t0, PULSAR_SEEDS=9");
+        let all = [
+            "PULSAR_TEST_DIR=/a",
+            "PULSAR_SEEDS=9",
+            "HOME=/b",
+            "PULSAR_ROUNDS=2\t0",
+        ];
+        assert_eq!(
+            variables(all.into_iter().map(String::from)),
+            ", PULSAR_ROUNDS=2\\t0, PULSAR_SEEDS=9"
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! The steps, and the jobs that each of them consists of.
 //!
-//! The reason of an ignored test says when it runs. It begins with "needs" or "takes" for `ci`, with "quick:" for `ci quick`
-//! too, and with "long:" for `ci long` alone. A reason that contains "alone" keeps all other clusters away. Tests with other
-//! reasons run only by hand.
+//! The reason of an ignored test says when it runs. It begins with "needs" or "takes" for `ci`,
+//! with "quick:" for `ci quick` too, and with "long:" for `ci long` alone. A reason that contains
+//! "alone" keeps all other clusters away. Tests with other reasons run only by hand.
 
 use crate::jobs::{Job, Lane};
 use crate::journal::Reuse;
@@ -25,7 +25,10 @@ pub(crate) const STEPS: [(&str, &str); 12] = [
     ("model", "model checks"),
     ("cluster", "real clusters"),
     ("programs", "real programs"),
-    (PACKAGES, "the files of a release; only 'ci long packages' has this step"),
+    (
+        PACKAGES,
+        "the files of a release; only 'ci long packages' has this step",
+    ),
 ];
 
 /// Its builds take an hour, so it runs only by name.
@@ -61,7 +64,8 @@ pub(crate) struct Plan {
     pub(crate) repeats: bool,
     /// Which results of earlier runs count. Only `ci long` records any.
     pub(crate) reuse: Option<Reuse>,
-    /// The options of each build. Other options, or a choice of packages, would compile the libraries again.
+    /// The options of each build. Other options, or a choice of packages, would compile the
+    /// libraries again.
     pub(crate) cargo: Vec<String>,
 }
 
@@ -79,7 +83,9 @@ impl Plan {
     }
 
     pub(crate) fn has_clusters(&self) -> bool {
-        ["cluster", "programs", PACKAGES].iter().any(|step| self.wants(step))
+        ["cluster", "programs", PACKAGES]
+            .iter()
+            .any(|step| self.wants(step))
     }
 
     /// Whether it has all checks of `ci`.
@@ -87,7 +93,8 @@ impl Plan {
         self.depth >= Depth::Full && self.steps.is_empty() && self.only.is_empty()
     }
 
-    /// Whether the step `clippy` takes its lints from the build (`compile.sh`). An incremental build has none.
+    /// Whether the step `clippy` takes its lints from the build (`compile.sh`). An incremental
+    /// build has none.
     fn has_lints_in_build(&self) -> bool {
         self.wants("clippy") && self.depth != Depth::Quick
     }
@@ -98,14 +105,33 @@ impl Plan {
             return " --bins --tests --examples".into();
         }
         let wants = |steps: [&str; 3]| steps.iter().any(|step| self.wants(step));
-        let sim = if wants(["build", "sim", "planted"]) { " --bin sim" } else { "" };
-        format!("{sim}{}", if wants(["build", "unit", "model"]) { " --tests" } else { "" })
+        let sim = if wants(["build", "sim", "planted"]) {
+            " --bin sim"
+        } else {
+            ""
+        };
+        format!(
+            "{sim}{}",
+            if wants(["build", "unit", "model"]) {
+                " --tests"
+            } else {
+                ""
+            }
+        )
     }
 
     /// The job that builds all others.
     pub(crate) fn build(&self) -> Job {
-        let own = if self.targets().contains("--bins") { "" } else { " --bin pulsar" };
-        self.cargo("build", Depth::Quick, &format!("build --workspace{own}{}", self.targets()))
+        let own = if self.targets().contains("--bins") {
+            ""
+        } else {
+            " --bin pulsar"
+        };
+        self.cargo(
+            "build",
+            Depth::Quick,
+            &format!("build --workspace{own}{}", self.targets()),
+        )
     }
 
     /// The jobs that can begin at once. One of them builds the others.
@@ -121,10 +147,25 @@ impl Plan {
 
     /// The jobs that need only the script's build.
     pub(crate) fn early_jobs(&self) -> Result<Vec<Job>, String> {
-        let tool = |step, depth, args| job(step, depth, format!("cargo {args}"), command("cargo", args, &self.root));
-        let mut deny = tool("deny", Depth::Full, "deny --locked check bans licenses sources");
+        let tool = |step, depth, args| {
+            job(
+                step,
+                depth,
+                format!("cargo {args}"),
+                command("cargo", args, &self.root),
+            )
+        };
+        let mut deny = tool(
+            "deny",
+            Depth::Full,
+            "deny --locked check bans licenses sources",
+        );
         if !is_installed("cargo-deny") {
-            deny.command = command("echo", &format!("{NOT_RUN}cargo-deny is not installed; './ci long' builds it"), &self.root);
+            deny.command = command(
+                "echo",
+                &format!("{NOT_RUN}cargo-deny is not installed; './ci long' builds it"),
+                &self.root,
+            );
         }
         let mut jobs = vec![tool("fmt", Depth::Quick, "fmt --all --check"), deny];
         if self.has_clusters() {
@@ -138,23 +179,57 @@ impl Plan {
     /// The jobs that wait for the build.
     pub(crate) fn later_jobs(&self) -> Result<Vec<Job>, String> {
         // `ci doc` and `ci planted` run these steps, although `ci` does not.
-        let rare = |step: &str| if self.steps.iter().any(|wanted| wanted == step) { Depth::Quick } else { Depth::Long };
-        let sim = PathBuf::from(std::env::var_os("PULSAR_PROGRAMS").ok_or("start this program with './ci'")?).join("sim");
+        let rare = |step: &str| {
+            if self.steps.iter().any(|wanted| wanted == step) {
+                Depth::Quick
+            } else {
+                Depth::Long
+            }
+        };
+        let sim = PathBuf::from(
+            std::env::var_os("PULSAR_PROGRAMS").ok_or("start this program with './ci'")?,
+        )
+        .join("sim");
         let mut jobs = vec![
             // It also sees the libraries as they are without their tests.
-            self.cargo("clippy", if self.has_lints_in_build() { Depth::Long } else { Depth::Quick }, CLIPPY),
+            self.cargo(
+                "clippy",
+                if self.has_lints_in_build() {
+                    Depth::Long
+                } else {
+                    Depth::Quick
+                },
+                CLIPPY,
+            ),
             // The workspace unites the features of all crates, but `cargo install` does not.
             self.cargo("clippy", Depth::Long, "check -q --package pulsar-tools"),
             self.cargo("doc", rare("doc"), "doc -q --workspace --no-deps"),
             self.cargo("doc", rare("doc"), "test -q --workspace --doc"),
-            job("planted", rare("planted"), "sim --planted".into(), command(&sim, "--planted", &self.root)),
+            job(
+                "planted",
+                rare("planted"),
+                "sim --planted".into(),
+                command(&sim, "--planted", &self.root),
+            ),
         ];
         jobs.extend(self.has_lints_in_build().then(|| self.warnings()));
         for run in seeds::runs(&self.root, self.depth) {
-            jobs.push(Job { explores: run.explores, ..job("sim", run.depth, run.name, command(&sim, &run.args, &self.root)) });
+            jobs.push(Job {
+                explores: run.explores,
+                ..job(
+                    "sim",
+                    run.depth,
+                    run.name,
+                    command(&sim, &run.args, &self.root),
+                )
+            });
         }
         if self.wants("unit") || self.wants("model") {
-            for suite in self.suites("--tests")?.iter().filter(|suite| suite.name != CLUSTERS) {
+            for suite in self
+                .suites("--tests")?
+                .iter()
+                .filter(|suite| suite.name != CLUSTERS)
+            {
                 jobs.extend(suite.jobs()?);
             }
         }
@@ -163,17 +238,37 @@ impl Plan {
 
     /// Cargo remembers the warnings of a build, and repeats them.
     fn warnings(&self) -> Job {
-        let build = self.cargo("clippy", Depth::Full, &format!("build -q --workspace{}", self.targets()));
+        let build = self.cargo(
+            "clippy",
+            Depth::Full,
+            &format!("build -q --workspace{}", self.targets()),
+        );
         let mut silent = command("sh", "-c", &self.root);
-        silent.args([SILENT, "-", "cargo"]).args(build.command.get_args());
-        silent.envs(build.command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        Job { name: "the build has no warnings".into(), command: silent, ..build }
+        silent
+            .args([SILENT, "-", "cargo"])
+            .args(build.command.get_args());
+        silent.envs(
+            build
+                .command
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        );
+        Job {
+            name: "the build has no warnings".into(),
+            command: silent,
+            ..build
+        }
     }
 
     fn chosen(&self, mut jobs: Vec<Job>) -> Vec<Job> {
-        let is_named = |job: &Job| self.only.is_empty() || self.only.iter().any(|text| job.name.contains(text));
+        let is_named = |job: &Job| {
+            self.only.is_empty() || self.only.iter().any(|text| job.name.contains(text))
+        };
         jobs.retain(|job| job.depth <= self.depth && self.wants(job.step) && is_named(job));
-        for job in jobs.iter_mut().filter(|job| self.reuse.is_some() && matches!(job.lane, Lane::Cargo | Lane::Compute)) {
+        for job in jobs
+            .iter_mut()
+            .filter(|job| self.reuse.is_some() && matches!(job.lane, Lane::Cargo | Lane::Compute))
+        {
             job.limit = LONG_LIMIT;
         }
         jobs
@@ -182,40 +277,82 @@ impl Plan {
     fn cargo(&self, step: &'static str, depth: Depth, args: &str) -> Job {
         let (verb, rest) = args.split_once(' ').unwrap_or((args, ""));
         let mut cargo = command("cargo", verb, &self.root);
-        cargo.args(&self.cargo).args(rest.split_whitespace()).env("RUSTDOCFLAGS", "-D warnings").env("PULSAR_STEP", step);
+        cargo
+            .args(&self.cargo)
+            .args(rest.split_whitespace())
+            .env("RUSTDOCFLAGS", "-D warnings")
+            .env("PULSAR_STEP", step);
         if depth == Depth::Long || step == "doc" {
             cargo.env("PULSAR_TIMES", "/dev/null");
         }
-        Job { lane: Lane::Cargo, ..job(step, depth, format!("cargo {args}"), cargo) }
+        Job {
+            lane: Lane::Cargo,
+            ..job(step, depth, format!("cargo {args}"), cargo)
+        }
     }
 
     /// Asks cargo for the programs with tests among these targets, which are built already.
     fn suites(&self, targets: &str) -> Result<Vec<Suite>, String> {
-        let args = format!("build -q --workspace {targets} --message-format json-render-diagnostics");
-        let output = self.cargo("build", Depth::Long, &args).command.stderr(Stdio::inherit()).output();
-        let output = output.ok().filter(|output| output.status.success()).ok_or("the build failed")?;
+        let args =
+            format!("build -q --workspace {targets} --message-format json-render-diagnostics");
+        let output = self
+            .cargo("build", Depth::Long, &args)
+            .command
+            .stderr(Stdio::inherit())
+            .output();
+        let output = output
+            .ok()
+            .filter(|output| output.status.success())
+            .ok_or("the build failed")?;
         let suite = |message: serde_json::Value| {
-            let texts = [&message["executable"], &message["target"]["name"], &message["manifest_path"]].map(|text| text.as_str());
-            let [Some(program), Some(name), Some(manifest)] = texts else { return None };
+            let texts = [
+                &message["executable"],
+                &message["target"]["name"],
+                &message["manifest_path"],
+            ]
+            .map(|text| text.as_str());
+            let [Some(program), Some(name), Some(manifest)] = texts else {
+                return None;
+            };
             let dir = Path::new(manifest).with_file_name("");
-            (message["profile"]["test"] == true).then(|| Suite { name: name.into(), program: program.into(), dir })
+            (message["profile"]["test"] == true).then(|| Suite {
+                name: name.into(),
+                program: program.into(),
+                dir,
+            })
         };
-        Ok(output.stdout.split(|byte| *byte == b'\n').flat_map(serde_json::from_slice).filter_map(suite).collect())
+        Ok(output
+            .stdout
+            .split(|byte| *byte == b'\n')
+            .flat_map(serde_json::from_slice)
+            .filter_map(suite)
+            .collect())
     }
 }
 
 impl Suite {
     fn jobs(&self) -> Result<Vec<Job>, String> {
         let job = |(test, reason): (String, Option<String>)| {
-            let depth = match reason.as_deref().map(|reason| reason.split([' ', ':']).next()) {
+            let depth = match reason
+                .as_deref()
+                .map(|reason| reason.split([' ', ':']).next())
+            {
                 None | Some(Some("quick")) => Depth::Quick,
                 Some(Some("needs" | "takes")) => Depth::Full,
                 Some(Some("long")) => Depth::Long,
                 Some(_) => return None,
             };
-            let command = command(&self.program, &format!("--include-ignored --nocapture --exact {test}"), &self.dir);
+            let command = command(
+                &self.program,
+                &format!("--include-ignored --nocapture --exact {test}"),
+                &self.dir,
+            );
             if self.name != CLUSTERS {
-                let step = if test.starts_with("model::") { "model" } else { "unit" };
+                let step = if test.starts_with("model::") {
+                    "model"
+                } else {
+                    "unit"
+                };
                 return Some(job(step, depth, format!("{} {test}", self.name), command));
             }
             let step = match test.split("::").next() {
@@ -223,9 +360,21 @@ impl Suite {
                 Some(PACKAGES) if depth == Depth::Long => PACKAGES,
                 _ => "cluster",
             };
-            let lane = if reason.is_some_and(|reason| reason.contains("alone")) { Lane::Alone } else { Lane::Cluster };
-            let limit = if depth == Depth::Long { LIMIT } else { CLUSTER_LIMIT };
-            Some(Job { lane, limit, ..job(step, depth, test, command) })
+            let lane = if reason.is_some_and(|reason| reason.contains("alone")) {
+                Lane::Alone
+            } else {
+                Lane::Cluster
+            };
+            let limit = if depth == Depth::Long {
+                LIMIT
+            } else {
+                CLUSTER_LIMIT
+            };
+            Some(Job {
+                lane,
+                limit,
+                ..job(step, depth, test, command)
+            })
         };
         Ok(self.tests()?.into_iter().filter_map(job).collect())
     }
@@ -233,24 +382,53 @@ impl Suite {
     /// The name of each test, with the reason why it is ignored.
     fn tests(&self) -> Result<Vec<(String, Option<String>)>, String> {
         let ask = |args: &str| {
-            let output = command(&self.program, args, &self.dir).output().ok().filter(|output| output.status.success());
-            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).ok_or(format!("cannot list {}", self.name))
+            let output = command(&self.program, args, &self.dir)
+                .output()
+                .ok()
+                .filter(|output| output.status.success());
+            output
+                .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+                .ok_or(format!("cannot list {}", self.name))
         };
-        let names =
-            |list: String| list.lines().filter_map(|line| line.strip_suffix(": test").map(str::to_owned)).collect::<Vec<_>>();
+        let names = |list: String| {
+            list.lines()
+                .filter_map(|line| line.strip_suffix(": test").map(str::to_owned))
+                .collect::<Vec<_>>()
+        };
         let ignored = names(ask("--list --ignored")?);
         // Only a run prints the reasons.
-        let skipped = if ignored.is_empty() { String::new() } else { ask(&format!("--exact {}", ignored.join(" ")))? };
+        let skipped = if ignored.is_empty() {
+            String::new()
+        } else {
+            ask(&format!("--exact {}", ignored.join(" ")))?
+        };
         let reason = |test: &str| {
             let start = format!("test {test} ... ignored");
-            skipped.lines().find_map(|line| Some(line.strip_prefix(&start)?.trim_start_matches([',', ' ']).to_owned()))
+            skipped.lines().find_map(|line| {
+                Some(
+                    line.strip_prefix(&start)?
+                        .trim_start_matches([',', ' '])
+                        .to_owned(),
+                )
+            })
         };
-        Ok(names(ask("--list")?).into_iter().map(|test| (test.clone(), reason(&test))).collect())
+        Ok(names(ask("--list")?)
+            .into_iter()
+            .map(|test| (test.clone(), reason(&test)))
+            .collect())
     }
 }
 
 fn job(step: &'static str, depth: Depth, name: String, command: Command) -> Job {
-    Job { step, name, lane: Lane::Compute, depth, limit: LIMIT, command, explores: false }
+    Job {
+        step,
+        name,
+        lane: Lane::Compute,
+        depth,
+        limit: LIMIT,
+        command,
+        explores: false,
+    }
 }
 
 fn command(program: impl AsRef<Path>, args: &str, dir: &Path) -> Command {

@@ -1,6 +1,7 @@
 //! Connects tables of decoders to libFuzzer. `docs/testing.md` shows the commands.
 
-/// Defines a target. When the target starts, it writes its samples into the corpus that `cargo fuzz run` uses.
+/// Defines a target. When the target starts, it writes its samples into the corpus that
+/// `cargo fuzz run` uses.
 #[macro_export]
 macro_rules! target {
     ($decoders:expr) => {

@@ -2,4 +2,13 @@
 
 #![no_main]
 
-pulsar_fuzz::target!([cluster::testing::decoders::all(), consensus::testing::decoders::all(), daemon::decoders::all()].into_iter().flatten().collect());
+pulsar_fuzz::target!(
+    [
+        cluster::testing::decoders::all(),
+        consensus::testing::decoders::all(),
+        daemon::decoders::all()
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+);

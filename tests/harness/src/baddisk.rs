@@ -26,8 +26,16 @@ impl BadDisk {
         let dir = image.with_extension("bad");
         fs::create_dir_all(&dir).expect("a directory to mount at");
         let program = crate::cluster::program("baddisk");
-        let child = Command::new(program).arg(image).arg(&dir).spawn().expect("baddisk starts");
-        let disk = BadDisk { dir, child, image: None };
+        let child = Command::new(program)
+            .arg(image)
+            .arg(&dir)
+            .spawn()
+            .expect("baddisk starts");
+        let disk = BadDisk {
+            dir,
+            child,
+            image: None,
+        };
         let end = clock() + Duration::from_secs(10);
         while !disk.image().exists() {
             assert!(clock() < end, "baddisk does not serve {}", image.display());
@@ -36,7 +44,8 @@ impl BadDisk {
         disk
     }
 
-    /// Puts a `baddisk` between a node, which must be stopped, and its disk. Drop it after the cluster.
+    /// Puts a `baddisk` between a node, which must be stopped, and its disk. Drop it after the
+    /// cluster.
     ///
     /// # Panics
     /// Like `serve`.

@@ -1,9 +1,11 @@
-//! Real clusters for tests: `pulsar dev up` in a temporary directory, with daemons, mounts and optionally networks that can
-//! be cut. `Drop` ends everything that was started, even after a panic. It runs `dev down`, and then kills the daemons and
-//! removes the mounts that are left in the directory.
+//! Real clusters for tests: `pulsar dev up` in a temporary directory, with daemons, mounts and
+//! optionally networks that can be cut. `Drop` ends everything that was started, even after a
+//! panic. It runs `dev down`, and then kills the daemons and removes the mounts that are left in
+//! the directory.
 //!
-//! The directory is created in `$PULSAR_TEST_DIR`, or in `/var/tmp`. A test that fails leaves the logs of its daemons in
-//! `$PULSAR_TEST_LOGS`, or beside that directory. Tests need root and /dev/fuse.
+//! The directory is created in `$PULSAR_TEST_DIR`, or in `/var/tmp`. A test that fails leaves the
+//! logs of its daemons in `$PULSAR_TEST_LOGS`, or beside that directory. Tests need root and
+//! /dev/fuse.
 
 use std::fs;
 use std::io;
@@ -22,13 +24,18 @@ pub const HEAL_TIME: Duration = Duration::from_secs(90);
 /// The time since the machine started. It includes the time that the machine was suspended.
 #[must_use]
 pub fn clock() -> Duration {
-    nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
+    nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME)
+        .map(Duration::from)
+        .unwrap_or_default()
 }
 
-/// Sleeps before the next look at a condition. A look often starts `pulsar`, which takes 20 ms of a processor. So the looks become
-/// rarer as the wait that has `begun` at this [`clock`] grows.
+/// Sleeps before the next look at a condition. A look often starts `pulsar`, which takes 20 ms of a
+/// processor. So the looks become rarer as the wait that has `begun` at this [`clock`] grows.
 pub fn pause(begun: Duration) {
-    std::thread::sleep((clock().saturating_sub(begun) / 6).clamp(Duration::from_millis(50), Duration::from_millis(300)));
+    std::thread::sleep(
+        (clock().saturating_sub(begun) / 6)
+            .clamp(Duration::from_millis(50), Duration::from_millis(300)),
+    );
 }
 
 /// The result of a command.
@@ -45,7 +52,12 @@ pub struct Output {
 /// Runs a command, and kills it after `time`.
 pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
     let shown = format!("{command:?}");
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0).spawn()?;
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .process_group(0)
+        .spawn()?;
     let pid = nix::unistd::Pid::from_raw(child.id().cast_signed());
     let drain = |pipe: Option<Box<dyn io::Read + Send>>| {
         let (sender, receiver) = mpsc::channel();
@@ -56,8 +68,18 @@ pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
         });
         receiver
     };
-    let out = drain(child.stdout.take().map(|p| Box::new(p) as Box<dyn io::Read + Send>));
-    let err = drain(child.stderr.take().map(|p| Box::new(p) as Box<dyn io::Read + Send>));
+    let out = drain(
+        child
+            .stdout
+            .take()
+            .map(|p| Box::new(p) as Box<dyn io::Read + Send>),
+    );
+    let err = drain(
+        child
+            .stderr
+            .take()
+            .map(|p| Box::new(p) as Box<dyn io::Read + Send>),
+    );
     let end = clock() + time;
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -66,12 +88,15 @@ pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
         if clock() > end {
             // The command has its own process group, so this also kills its children.
             let _ = nix::sys::signal::killpg(pid, nix::sys::signal::Signal::SIGKILL);
-            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{shown} took longer than {time:?}")));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("{shown} took longer than {time:?}"),
+            ));
         }
         std::thread::sleep(Duration::from_millis(5));
     };
-    // Daemons that the command started should have closed its pipes. If they have not, the output is lost, but the test
-    // continues.
+    // Daemons that the command started should have closed its pipes. If they have not, the output
+    // is lost, but the test continues.
     let grace = Duration::from_secs(5);
     Ok(Output {
         code: status.code().unwrap_or(-1),
@@ -87,7 +112,10 @@ pub fn run(mut command: Command, time: Duration) -> io::Result<Output> {
 #[track_caller]
 pub fn sh(dir: &Path, line: &str) -> String {
     let mut command = Command::new("/bin/sh");
-    command.args(["-euc", line]).current_dir(dir).env_remove("CARGO_TARGET_DIR");
+    command
+        .args(["-euc", line])
+        .current_dir(dir)
+        .env_remove("CARGO_TARGET_DIR");
     // Ignore the git settings of this machine and its user.
     command.envs([
         ("GIT_CONFIG_NOSYSTEM", "1"),
@@ -99,17 +127,28 @@ pub fn sh(dir: &Path, line: &str) -> String {
     ]);
     match run(command, COMMAND_TIME) {
         Ok(output) if output.code == 0 => output.text,
-        Ok(output) => panic!("in {}: '{line}' failed ({}):\n{}{}", dir.display(), output.code, output.text, output.errors),
+        Ok(output) => panic!(
+            "in {}: '{line}' failed ({}):\n{}{}",
+            dir.display(),
+            output.code,
+            output.text,
+            output.errors
+        ),
         Err(error) => panic!("in {}: {error}", dir.display()),
     }
 }
 
-/// Runs a closure on its own thread for at most `time`, so that a file system that hangs does not hang the tests.
+/// Runs a closure on its own thread for at most `time`, so that a file system that hangs does not
+/// hang the tests.
 ///
 /// # Panics
 /// If the closure panics or does not end in time.
 #[track_caller]
-pub fn within<T: Send + 'static>(time: Duration, what: &str, body: impl FnOnce() -> T + Send + 'static) -> T {
+pub fn within<T: Send + 'static>(
+    time: Duration,
+    what: &str,
+    body: impl FnOnce() -> T + Send + 'static,
+) -> T {
     let (sender, receiver) = mpsc::channel();
     let thread = std::thread::spawn(move || {
         let _ = sender.send(body());
@@ -137,13 +176,21 @@ pub struct Options {
     pub netns: bool,
     /// How soon the cluster declares a silent node dead, in the format of `dev up`.
     pub timings: &'static str,
-    /// Whether the file system takes all space at once. Users get a pooled one, so a test that sets this says why.
+    /// Whether the file system takes all space at once. Users get a pooled one, so a test that sets
+    /// this says why.
     pub reserve: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Options { nodes: 3, disk_size: "1G", copies: 2, netns: false, timings: "normal", reserve: false }
+        Options {
+            nodes: 3,
+            disk_size: "1G",
+            copies: 2,
+            netns: false,
+            timings: "normal",
+            reserve: false,
+        }
     }
 }
 
@@ -158,13 +205,25 @@ impl RealCluster {
     /// Creates, starts and mounts a cluster.
     ///
     /// # Panics
-    /// If something that the cluster needs is missing, or the cluster does not start. The message says why.
+    /// If something that the cluster needs is missing, or the cluster does not start. The message
+    /// says why.
     #[must_use]
     #[track_caller]
     pub fn up(options: &Options) -> RealCluster {
         let cluster = Self::none(options.nodes);
-        let (nodes, copies) = (options.nodes.to_string(), options.copies.min(options.nodes).to_string());
-        let mut args = vec!["up", "--nodes", &nodes, "--copies", &copies, "--disk-size", options.disk_size];
+        let (nodes, copies) = (
+            options.nodes.to_string(),
+            options.copies.min(options.nodes).to_string(),
+        );
+        let mut args = vec![
+            "up",
+            "--nodes",
+            &nodes,
+            "--copies",
+            &copies,
+            "--disk-size",
+            options.disk_size,
+        ];
         args.extend(["--timings", options.timings]);
         args.extend(options.reserve.then_some("--reserve"));
         if options.netns {
@@ -190,11 +249,24 @@ impl RealCluster {
     /// Creates the directory for a cluster.
     #[track_caller]
     fn none(nodes: usize) -> RealCluster {
-        assert!(nix::unistd::Uid::effective().is_root(), "tests of real clusters need root privileges: run them with sudo");
-        assert!(Path::new("/dev/fuse").exists(), "tests of real clusters need /dev/fuse: modprobe fuse");
+        assert!(
+            nix::unistd::Uid::effective().is_root(),
+            "tests of real clusters need root privileges: run them with sudo"
+        );
+        assert!(
+            Path::new("/dev/fuse").exists(),
+            "tests of real clusters need /dev/fuse: modprobe fuse"
+        );
         let pulsar = pulsar();
-        let dir = tempfile::Builder::new().prefix("pulsar-test.").tempdir_in(base()).expect("a directory for the cluster");
-        RealCluster { dir: dir.keep(), pulsar, nodes }
+        let dir = tempfile::Builder::new()
+            .prefix("pulsar-test.")
+            .tempdir_in(base())
+            .expect("a directory for the cluster");
+        RealCluster {
+            dir: dir.keep(),
+            pulsar,
+            nodes,
+        }
     }
 
     /// The path of a node's mount.
@@ -241,11 +313,23 @@ impl RealCluster {
     pub fn dev(&self, args: &[&str]) -> String {
         let mut command = Command::new(&self.pulsar);
         // The file system must belong to root, also if the tests run under sudo.
-        command.arg("dev").args(args).arg("--dir").arg(&self.dir).env_remove("SUDO_UID");
+        command
+            .arg("dev")
+            .args(args)
+            .arg("--dir")
+            .arg(&self.dir)
+            .env_remove("SUDO_UID");
         match run(command, COMMAND_TIME) {
             Ok(output) if output.code == 0 => output.text,
             Ok(output) => {
-                panic!("pulsar dev {}: exit {}\n{}{}\n{}", args.join(" "), output.code, output.text, output.errors, self.logs())
+                panic!(
+                    "pulsar dev {}: exit {}\n{}{}\n{}",
+                    args.join(" "),
+                    output.code,
+                    output.text,
+                    output.errors,
+                    self.logs()
+                )
             }
             Err(error) => panic!("{error}\n{}", self.logs()),
         }
@@ -270,7 +354,13 @@ impl RealCluster {
     /// # Panics
     /// If that takes too long. The message shows the last status.
     #[track_caller]
-    pub fn wait_status(&self, node: usize, what: &str, time: Duration, good: impl Fn(&serde_json::Value) -> bool) {
+    pub fn wait_status(
+        &self,
+        node: usize,
+        what: &str,
+        time: Duration,
+        good: impl Fn(&serde_json::Value) -> bool,
+    ) {
         let begun = clock();
         loop {
             let status = self.status(node);
@@ -278,8 +368,13 @@ impl RealCluster {
                 return;
             }
             if clock() > begun + time {
-                let shown = status.map(|s| format!("{s:#}")).unwrap_or_else(|| "no answer".into());
-                panic!("n{node} does not report '{what}' within {time:?}; its status:\n{shown}\n{}", self.logs());
+                let shown = status
+                    .map(|s| format!("{s:#}"))
+                    .unwrap_or_else(|| "no answer".into());
+                panic!(
+                    "n{node} does not report '{what}' within {time:?}; its status:\n{shown}\n{}",
+                    self.logs()
+                );
             }
             pause(begun);
         }
@@ -307,15 +402,20 @@ impl RealCluster {
     fn wait_whole(&self, what: &str, accepts_loss: bool, time: Duration) {
         for node in 1..=self.nodes {
             self.wait_status(node, what, time, |s| {
-                (s["data_safe"]["level"] == "ok" || accepts_loss && s["problems"][0]["code"] == "blocks_lost")
+                (s["data_safe"]["level"] == "ok"
+                    || accepts_loss && s["problems"][0]["code"] == "blocks_lost")
                     && accepts_writes(s)
                     && s["current"] == true
-                    && s["nodes"].as_array().is_some_and(|n| n.iter().all(|n| n["up"] == true))
-                    && s["mirrors"]
+                    && s["nodes"]
                         .as_array()
-                        .into_iter()
-                        .flatten()
-                        .all(|m| m["copies"].as_array().into_iter().flatten().all(|c| c["state"] == "in_sync"))
+                        .is_some_and(|n| n.iter().all(|n| n["up"] == true))
+                    && s["mirrors"].as_array().into_iter().flatten().all(|m| {
+                        m["copies"]
+                            .as_array()
+                            .into_iter()
+                            .flatten()
+                            .all(|c| c["state"] == "in_sync")
+                    })
             });
         }
     }
@@ -354,9 +454,16 @@ impl RealCluster {
     #[track_caller]
     pub fn fsck_stopped(&self) {
         let mut command = Command::new(&self.pulsar);
-        command.arg0("fsck.pulsarfs").arg("-n").args((1..=self.nodes).map(|n| self.disk(n)));
+        command
+            .arg0("fsck.pulsarfs")
+            .arg("-n")
+            .args((1..=self.nodes).map(|n| self.disk(n)));
         let output = run(command, COMMAND_TIME).expect("fsck.pulsarfs runs");
-        assert_eq!(output.code, 0, "fsck finds:\n{}{}", output.text, output.errors);
+        assert_eq!(
+            output.code, 0,
+            "fsck finds:\n{}{}",
+            output.text, output.errors
+        );
     }
 
     /// Checks the running file system.
@@ -365,8 +472,14 @@ impl RealCluster {
     /// If there is damage.
     #[track_caller]
     pub fn fsck(&self, node: usize) {
-        let output = self.pulsar(node, &["fsck", "dev"]).expect("pulsar fsck runs");
-        assert_eq!(output.code, 0, "fsck finds:\n{}{}", output.text, output.errors);
+        let output = self
+            .pulsar(node, &["fsck", "dev"])
+            .expect("pulsar fsck runs");
+        assert_eq!(
+            output.code, 0,
+            "fsck finds:\n{}{}",
+            output.text, output.errors
+        );
     }
 
     /// The last lines of the daemons' logs.
@@ -401,8 +514,17 @@ impl RealCluster {
         let ours = self.dir.to_string_lossy().into_owned();
         files
             .iter()
-            .filter_map(|f| fs::read_to_string(f).ok()?.split_whitespace().next()?.parse::<i32>().ok())
-            .filter(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|c| c.contains(&ours)))
+            .filter_map(|f| {
+                fs::read_to_string(f)
+                    .ok()?
+                    .split_whitespace()
+                    .next()?
+                    .parse::<i32>()
+                    .ok()
+            })
+            .filter(|pid| {
+                fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|c| c.contains(&ours))
+            })
             .collect()
     }
 }
@@ -410,7 +532,10 @@ impl RealCluster {
 impl Drop for RealCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            println!("the logs of the cluster are in {}", keep_logs(&self.dir).display());
+            println!(
+                "the logs of the cluster are in {}",
+                keep_logs(&self.dir).display()
+            );
         }
         let daemons = self.daemons();
         let mut command = Command::new(&self.pulsar);
@@ -419,29 +544,45 @@ impl Drop for RealCluster {
         if !clean {
             for mount in self.mounts() {
                 // Use force, because the kernel would wait for a reply of a frozen daemon.
-                let _ = nix::mount::umount2(&mount, nix::mount::MntFlags::MNT_FORCE | nix::mount::MntFlags::MNT_DETACH);
+                let _ = nix::mount::umount2(
+                    &mount,
+                    nix::mount::MntFlags::MNT_FORCE | nix::mount::MntFlags::MNT_DETACH,
+                );
             }
             for pid in daemons {
-                let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
+                let _ = nix::sys::signal::kill(
+                    nix::unistd::Pid::from_raw(pid),
+                    nix::sys::signal::Signal::SIGKILL,
+                );
             }
         }
         let mounted = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
         let ours = format!("{}/", self.dir.display());
-        if !mounted.lines().any(|l| l.split(' ').nth(1).is_some_and(|d| d.starts_with(&ours))) {
+        if !mounted
+            .lines()
+            .any(|l| l.split(' ').nth(1).is_some_and(|d| d.starts_with(&ours)))
+        {
             let _ = fs::remove_dir_all(&self.dir);
         }
         // After a successful test, nothing may be left behind.
         if !std::thread::panicking() {
             assert!(clean, "'pulsar dev down' failed");
-            assert!(!mounted.contains(&ours), "'pulsar dev down' left mounts behind");
+            assert!(
+                !mounted.contains(&ours),
+                "'pulsar dev down' left mounts behind"
+            );
         }
     }
 }
 
-/// Whether a status says that the cluster accepts writes. A loss may have blocked some programs, such as the test itself.
+/// Whether a status says that the cluster accepts writes. A loss may have blocked some programs,
+/// such as the test itself.
 fn accepts_writes(status: &serde_json::Value) -> bool {
     let answer = &status["writes_accepted"];
-    answer["level"] == "ok" || answer["text"].as_str().is_some_and(|text| text.contains("barred program"))
+    answer["level"] == "ok"
+        || answer["text"]
+            .as_str()
+            .is_some_and(|text| text.contains("barred program"))
 }
 
 /// The directory in which tests create their clusters.
@@ -456,12 +597,20 @@ pub fn logs() -> PathBuf {
     std::env::var_os("PULSAR_TEST_LOGS").map_or_else(|| base().join("pulsar-logs"), PathBuf::from)
 }
 
-/// Copies the log of each node of a cluster into a directory below [`logs`], and returns that directory. The logs include the events.
+/// Copies the log of each node of a cluster into a directory below [`logs`], and returns that
+/// directory. The logs include the events.
 pub fn keep_logs(cluster: &Path) -> PathBuf {
     let kept = logs().join(cluster.file_name().unwrap_or_default());
     let _ = fs::create_dir_all(&kept);
-    for node in fs::read_dir(cluster.join("state")).into_iter().flatten().flatten() {
-        let _ = fs::copy(node.path().join("data/pulsard.log"), kept.join(node.file_name()).with_extension("log"));
+    for node in fs::read_dir(cluster.join("state"))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let _ = fs::copy(
+            node.path().join("data/pulsard.log"),
+            kept.join(node.file_name()).with_extension("log"),
+        );
     }
     kept
 }
@@ -478,6 +627,13 @@ pub(crate) fn program(name: &str) -> PathBuf {
         return Path::new(&programs).join(name);
     }
     let exe = std::env::current_exe().expect("this program's path");
-    let found = exe.ancestors().skip(1).take(2).map(|d| d.join(name)).find(|p| p.exists());
-    found.unwrap_or_else(|| panic!("the program '{name}' is not built: cargo build --release --bin {name}"))
+    let found = exe
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .map(|d| d.join(name))
+        .find(|p| p.exists());
+    found.unwrap_or_else(|| {
+        panic!("the program '{name}' is not built: cargo build --release --bin {name}")
+    })
 }

@@ -1,8 +1,12 @@
-//! Runs operations on mounted directories with system calls, so it sees the file system as programs do.
+//! Runs operations on mounted directories with system calls, so it sees the file system as programs
+//! do.
 
 use nix::libc;
 use oracle::driver::Driver;
-use oracle::op::{Acl, Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Special, Stat, XattrHow, errno, pattern};
+use oracle::op::{
+    Acl, Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Special, Stat, XattrHow,
+    errno, pattern,
+};
 use oracle::reference::Traits;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -26,7 +30,11 @@ impl MountDriver {
     #[must_use]
     pub fn new(roots: Vec<PathBuf>) -> Self {
         nix::sys::stat::umask(nix::sys::stat::Mode::empty());
-        MountDriver { roots, slots: BTreeMap::new(), moved: BTreeMap::new() }
+        MountDriver {
+            roots,
+            slots: BTreeMap::new(),
+            moved: BTreeMap::new(),
+        }
     }
 
     /// Closes all files of a node, as if it had died.
@@ -39,7 +47,9 @@ impl MountDriver {
     }
 
     fn slot(&self, node: usize, slot: u8) -> io::Result<&(File, OpenHow)> {
-        self.slots.get(&(node, slot)).ok_or_else(|| io::Error::from_raw_os_error(errno::EBADF))
+        self.slots
+            .get(&(node, slot))
+            .ok_or_else(|| io::Error::from_raw_os_error(errno::EBADF))
     }
 
     fn call(&mut self, node: usize, op: &Op) -> io::Result<Reply> {
@@ -70,7 +80,9 @@ impl MountDriver {
                 // SAFETY: the path is a C string that outlives the call.
                 check(unsafe { libc::mknod(path.as_ptr(), kind | *mode, device) })
             }
-            Op::Symlink { target, path } => std::os::unix::fs::symlink(target, at(path)).map(|()| Reply::Done),
+            Op::Symlink { target, path } => {
+                std::os::unix::fs::symlink(target, at(path)).map(|()| Reply::Done)
+            }
             Op::Link { from, to } => fs::hard_link(at(from), at(to)).map(|()| Reply::Done),
             Op::Unlink { path } => {
                 let path = c_path(&at(path))?;
@@ -89,11 +101,17 @@ impl MountDriver {
                 let (from, to) = (at(from), at(to));
                 let rename = || crate::sys::rename(&from, &to, flags).map(|()| Reply::Done);
                 let result = match rename() {
-                    Err(error) if error.raw_os_error() == Some(libc::ESTALE) && from.parent() != to.parent() => {
-                        // The kernel still has the old parent of a directory that another node has moved. It cannot refresh
-                        // that during a rename between directories (docs/semantics.md), but an `lstat` helps. No other cause
-                        // excuses the error.
-                        let found = [&from, &to].map(|path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir));
+                    Err(error)
+                        if error.raw_os_error() == Some(libc::ESTALE)
+                            && from.parent() != to.parent() =>
+                    {
+                        // The kernel still has the old parent of a directory that another node has
+                        // moved. It cannot refresh that during a rename between directories
+                        // (docs/semantics.md), but an `lstat` helps. No other cause excuses the
+                        // error.
+                        let found = [&from, &to].map(|path| {
+                            fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir)
+                        });
                         let moved = self.moved.entry(node).or_default();
                         let mut excused = false;
                         for dir in found.into_iter().flatten() {
@@ -104,22 +122,32 @@ impl MountDriver {
                     result => result,
                 };
                 if result.is_ok() && from.parent() != to.parent() {
-                    // From the view of the other nodes, every directory that is at one of the two places now was moved.
-                    let there = [&from, &to].map(|path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir));
-                    let numbers: Vec<u64> = there.into_iter().flatten().map(|dir| dir.ino()).collect();
-                    (0..self.roots.len()).filter(|other| *other != node).for_each(|other| {
-                        self.moved.entry(other).or_default().extend(&numbers);
-                    });
+                    // From the view of the other nodes, every directory that is at one of the two
+                    // places now was moved.
+                    let there = [&from, &to]
+                        .map(|path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir));
+                    let numbers: Vec<u64> =
+                        there.into_iter().flatten().map(|dir| dir.ino()).collect();
+                    (0..self.roots.len())
+                        .filter(|other| *other != node)
+                        .for_each(|other| {
+                            self.moved.entry(other).or_default().extend(&numbers);
+                        });
                 }
                 result
             }
             Op::Open { slot, path, how } => {
                 let mut flags = libc::O_NOFOLLOW;
-                for (on, flag) in [(how.exclusive, libc::O_EXCL), (how.create, libc::O_CREAT), (how.truncate, libc::O_TRUNC)] {
+                for (on, flag) in [
+                    (how.exclusive, libc::O_EXCL),
+                    (how.create, libc::O_CREAT),
+                    (how.truncate, libc::O_TRUNC),
+                ] {
                     flags |= if on { flag } else { 0 };
                 }
                 flags |= if how.direct { libc::O_DIRECT } else { 0 };
-                // std refuses combinations that the kernel accepts, so pass only the kernel's flags.
+                // std refuses combinations that the kernel accepts, so pass only the kernel's
+                // flags.
                 let file = OpenOptions::new()
                     .read(how.read || !how.write)
                     .write(how.write && !how.append)
@@ -132,27 +160,54 @@ impl MountDriver {
             }
             Op::OpenNameless { slot, dir, mode } => {
                 let mut options = OpenOptions::new();
-                let file = options.read(true).write(true).mode(*mode).custom_flags(libc::O_TMPFILE).open(at(dir))?;
-                self.slots.insert((node, *slot), (file, OpenHow { read: true, write: true, ..OpenHow::default() }));
+                let file = options
+                    .read(true)
+                    .write(true)
+                    .mode(*mode)
+                    .custom_flags(libc::O_TMPFILE)
+                    .open(at(dir))?;
+                self.slots.insert(
+                    (node, *slot),
+                    (
+                        file,
+                        OpenHow {
+                            read: true,
+                            write: true,
+                            ..OpenHow::default()
+                        },
+                    ),
+                );
                 Ok(Reply::Done)
             }
-            Op::LinkOpen { slot, to } => crate::sys::link_open(&self.slot(node, *slot)?.0, &at(to)).map(|()| Reply::Done),
+            Op::LinkOpen { slot, to } => {
+                crate::sys::link_open(&self.slot(node, *slot)?.0, &at(to)).map(|()| Reply::Done)
+            }
             Op::Close { slot } => {
                 self.slot(node, *slot)?;
-                let Some((file, _)) = self.slots.remove(&(node, *slot)) else { return Ok(Reply::Done) };
+                let Some((file, _)) = self.slots.remove(&(node, *slot)) else {
+                    return Ok(Reply::Done);
+                };
                 nix::unistd::close(file).map_err(io::Error::from)?;
                 Ok(Reply::Done)
             }
             Op::Read { slot, offset, len } => {
-                // Use a single call. A regular file returns fewer bytes only at its end, and two calls could see different
-                // contents.
+                // Use a single call. A regular file returns fewer bytes only at its end, and two
+                // calls could see different contents.
                 let mut bytes = vec![0; *len as usize];
                 let n = self.slot(node, *slot)?.0.read_at(&mut bytes, *offset)?;
                 bytes.truncate(n);
                 Ok(Reply::Bytes(bytes))
             }
-            Op::Write { slot, offset, len, fill } => {
-                let n = self.slot(node, *slot)?.0.write_at(&pattern(*fill, 0, *len as usize), *offset)?;
+            Op::Write {
+                slot,
+                offset,
+                len,
+                fill,
+            } => {
+                let n = self
+                    .slot(node, *slot)?
+                    .0
+                    .write_at(&pattern(*fill, 0, *len as usize), *offset)?;
                 Ok(Reply::Written(n as u64))
             }
             Op::Truncate { slot, size } => {
@@ -163,22 +218,40 @@ impl MountDriver {
             Op::TruncatePath { path, size } => {
                 let path = c_path(&at(path))?;
                 // SAFETY: the path is a C string that outlives the call.
-                check(unsafe { libc::truncate(path.as_ptr(), i64::try_from(*size).unwrap_or(i64::MAX)) })
+                check(unsafe {
+                    libc::truncate(path.as_ptr(), i64::try_from(*size).unwrap_or(i64::MAX))
+                })
             }
             Op::Seek { slot, offset, data } => {
-                let whence = if *data { libc::SEEK_DATA } else { libc::SEEK_HOLE };
+                let whence = if *data {
+                    libc::SEEK_DATA
+                } else {
+                    libc::SEEK_HOLE
+                };
                 let offset = i64::try_from(*offset).unwrap_or(i64::MAX);
                 crate::sys::seek(&self.slot(node, *slot)?.0, offset, whence).map(Reply::At)
             }
-            Op::Copy { from, from_offset, to, to_offset, len } => {
+            Op::Copy {
+                from,
+                from_offset,
+                to,
+                to_offset,
+                len,
+            } => {
                 let (from, to) = (&self.slot(node, *from)?.0, &self.slot(node, *to)?.0);
-                // The kernel copies no further than the file size that it has cached (docs/semantics.md), so refresh that
-                // first.
+                // The kernel copies no further than the file size that it has cached
+                // (docs/semantics.md), so refresh that first.
                 let size = from.metadata()?.len();
                 let mut done = 0;
                 loop {
                     let left = *len as usize - done;
-                    let n = crate::sys::copy_range(from, from_offset + done as u64, to, to_offset + done as u64, left)?;
+                    let n = crate::sys::copy_range(
+                        from,
+                        from_offset + done as u64,
+                        to,
+                        to_offset + done as u64,
+                        left,
+                    )?;
                     done += n;
                     // If a file is copied into itself, stop at its original end.
                     if n == 0 || done == *len as usize || from_offset + done as u64 >= size {
@@ -186,7 +259,12 @@ impl MountDriver {
                     }
                 }
             }
-            Op::Fallocate { slot, what, offset, len } => {
+            Op::Fallocate {
+                slot,
+                what,
+                offset,
+                len,
+            } => {
                 let mode = match what {
                     Fallocate::Allocate => 0,
                     Fallocate::KeepSize => libc::FALLOC_FL_KEEP_SIZE,
@@ -200,7 +278,9 @@ impl MountDriver {
             Op::Fsync { slot } => self.slot(node, *slot)?.0.sync_all().map(|()| Reply::Done),
             Op::Fstat { slot } => Ok(stat(&self.slot(node, *slot)?.0.metadata()?)),
             Op::Stat { path } => Ok(stat(&fs::symlink_metadata(at(path))?)),
-            Op::Readlink { path } => Ok(Reply::Target(fs::read_link(at(path))?.to_string_lossy().into_owned())),
+            Op::Readlink { path } => Ok(Reply::Target(
+                fs::read_link(at(path))?.to_string_lossy().into_owned(),
+            )),
             Op::Readdir { path } => {
                 let mut names = Vec::new();
                 for entry in fs::read_dir(at(path))? {
@@ -212,14 +292,20 @@ impl MountDriver {
                 Ok(Reply::Names(names))
             }
             Op::FsyncDir { path } => {
-                let dir = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(at(path))?;
+                let dir = OpenOptions::new()
+                    .read(true)
+                    .custom_flags(libc::O_DIRECTORY)
+                    .open(at(path))?;
                 dir.sync_all().map(|()| Reply::Done)
             }
             Op::Chmod { path, mode } => {
                 use std::os::unix::fs::PermissionsExt;
-                fs::set_permissions(at(path), fs::Permissions::from_mode(*mode)).map(|()| Reply::Done)
+                fs::set_permissions(at(path), fs::Permissions::from_mode(*mode))
+                    .map(|()| Reply::Done)
             }
-            Op::Chown { path, uid, gid } => std::os::unix::fs::chown(at(path), Some(*uid), Some(*gid)).map(|()| Reply::Done),
+            Op::Chown { path, uid, gid } => {
+                std::os::unix::fs::chown(at(path), Some(*uid), Some(*gid)).map(|()| Reply::Done)
+            }
             Op::Utimes { path, mtime } => {
                 let omit = nix::sys::time::TimeSpec::new(0, libc::UTIME_OMIT);
                 let time = nix::sys::time::TimeSpec::new(i64::from(*mtime), 0);
@@ -227,42 +313,93 @@ impl MountDriver {
                 nix::sys::stat::utimensat(nix::fcntl::AT_FDCWD, &at(path), &omit, &time, follow)?;
                 Ok(Reply::Done)
             }
-            Op::SetXattr { path, name, fill, len, how } => {
+            Op::SetXattr {
+                path,
+                name,
+                fill,
+                len,
+                how,
+            } => {
                 let flags = match how {
                     XattrHow::Any => 0,
                     XattrHow::Create => libc::XATTR_CREATE,
                     XattrHow::Replace => libc::XATTR_REPLACE,
                 };
-                let (path, name, value) = (c_path(&at(path))?, c_str(name)?, pattern(*fill, 0, *len as usize));
-                // SAFETY: the strings and the value outlive the call, and the length is the value's.
-                check(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), flags) })
+                let (path, name, value) = (
+                    c_path(&at(path))?,
+                    c_str(name)?,
+                    pattern(*fill, 0, *len as usize),
+                );
+                // SAFETY: the strings and the value outlive the call, and the length is the
+                // value's.
+                check(unsafe {
+                    libc::setxattr(
+                        path.as_ptr(),
+                        name.as_ptr(),
+                        value.as_ptr().cast(),
+                        value.len(),
+                        flags,
+                    )
+                })
             }
             Op::GetXattr { path, name } => {
                 let (path, name, mut value) = (c_path(&at(path))?, c_str(name)?, vec![0u8; 65_536]);
-                // SAFETY: the strings and the buffer outlive the call, and the length is the buffer's.
-                let n = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
+                // SAFETY: the strings and the buffer outlive the call, and the length is the
+                // buffer's.
+                let n = unsafe {
+                    libc::getxattr(
+                        path.as_ptr(),
+                        name.as_ptr(),
+                        value.as_mut_ptr().cast(),
+                        value.len(),
+                    )
+                };
                 value.truncate(usize::try_from(n).map_err(|_| io::Error::last_os_error())?);
                 Ok(Reply::Bytes(value))
             }
             Op::ListXattr { path } => {
                 let (path, mut list) = (c_path(&at(path))?, vec![0u8; 65_536]);
                 // SAFETY: the path and the buffer outlive the call, and the length is the buffer's.
-                let n = unsafe { libc::listxattr(path.as_ptr(), list.as_mut_ptr().cast(), list.len()) };
+                let n =
+                    unsafe { libc::listxattr(path.as_ptr(), list.as_mut_ptr().cast(), list.len()) };
                 list.truncate(usize::try_from(n).map_err(|_| io::Error::last_os_error())?);
                 let names = list.split(|b| *b == 0).filter(|n| !n.is_empty());
-                let mut names: Vec<_> = names.map(|n| String::from_utf8_lossy(n).into_owned()).collect();
-                names.retain(|n| n.starts_with("user.") || n.starts_with("trusted.") || n.starts_with("system.posix_acl_"));
+                let mut names: Vec<_> = names
+                    .map(|n| String::from_utf8_lossy(n).into_owned())
+                    .collect();
+                names.retain(|n| {
+                    n.starts_with("user.")
+                        || n.starts_with("trusted.")
+                        || n.starts_with("system.posix_acl_")
+                });
                 names.sort();
                 Ok(Reply::Attributes(names))
             }
             Op::SetAcl { path, acl, default } => {
-                let (path, name, value) = (c_path(&at(path))?, c_str(Acl::attribute(*default))?, acl.encode());
-                // SAFETY: the strings and the value outlive the call, and the length is the value's.
-                check(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) })
+                let (path, name, value) = (
+                    c_path(&at(path))?,
+                    c_str(Acl::attribute(*default))?,
+                    acl.encode(),
+                );
+                // SAFETY: the strings and the value outlive the call, and the length is the
+                // value's.
+                check(unsafe {
+                    libc::setxattr(
+                        path.as_ptr(),
+                        name.as_ptr(),
+                        value.as_ptr().cast(),
+                        value.len(),
+                        0,
+                    )
+                })
             }
-            Op::GetAcl { path, default } => {
-                self.call(node, &Op::GetXattr { path: path.clone(), name: Acl::attribute(*default).to_owned() })
-            }
+            Op::GetAcl { path, default } => self.call(
+                node,
+                &Op::GetXattr {
+                    path: path.clone(),
+                    name: Acl::attribute(*default).to_owned(),
+                },
+            ),
             Op::RemoveXattr { path, name } => {
                 let (path, name) = (c_path(&at(path))?, c_str(name)?);
                 // SAFETY: the strings outlive the call.
@@ -273,7 +410,11 @@ impl MountDriver {
 }
 
 fn check(result: libc::c_int) -> io::Result<Reply> {
-    if result == 0 { Ok(Reply::Done) } else { Err(io::Error::last_os_error()) }
+    if result == 0 {
+        Ok(Reply::Done)
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 fn c_path(path: &Path) -> io::Result<CString> {
@@ -317,12 +458,17 @@ fn stat(m: &fs::Metadata) -> Reply {
 
 impl Driver for MountDriver {
     async fn run(&mut self, node: usize, op: &Op) -> Outcome {
-        self.call(node, op).map_err(|e| e.raw_os_error().unwrap_or(errno::EIO))
+        self.call(node, op)
+            .map_err(|e| e.raw_os_error().unwrap_or(errno::EIO))
     }
 
     fn traits(&self) -> Traits {
         let links = fs::read_to_string("/proc/sys/fs/protected_hardlinks");
-        let kind = self.roots.first().and_then(|root| nix::sys::statfs::statfs(root).ok()).map(|found| found.filesystem_type());
+        let kind = self
+            .roots
+            .first()
+            .and_then(|root| nix::sys::statfs::statfs(root).ok())
+            .map(|found| found.filesystem_type());
         Traits {
             protects_links: links.is_ok_and(|value| value.trim() != "0"),
             shows_failed_whiteouts: kind == Some(nix::sys::statfs::EXT4_SUPER_MAGIC),
@@ -343,11 +489,18 @@ mod tests {
     /// Compares the oracle with the file system of the machine's temporary directory.
     #[test]
     fn oracle_and_local_file_system_agree() {
-        // Some local file systems lack extended attributes or exchanges. All other operations behave the same everywhere.
+        // Some local file systems lack extended attributes or exchanges. All other operations
+        // behave the same everywhere.
         let root = tempfile::tempdir().unwrap();
         let exotic = block_on(async {
             let mut driver = MountDriver::new(vec![root.path().to_owned()]);
-            let probe = Op::SetXattr { path: String::new(), name: "user.a".into(), fill: 1, len: 3, how: XattrHow::Any };
+            let probe = Op::SetXattr {
+                path: String::new(),
+                name: "user.a".into(),
+                fill: 1,
+                len: 3,
+                how: XattrHow::Any,
+            };
             driver.run(0, &probe).await.is_ok()
         });
         let root_user = nix::unistd::Uid::effective().is_root();
@@ -357,11 +510,23 @@ mod tests {
         // Use other users only if the kernel does not forbid operations that the oracle allows.
         let protected = !crate::sys::protections().is_empty();
         for seed in 0..40 {
-            let profile = Profile { exotic, users: exotic && !protected && seed % 2 == 1, ..Profile::default() };
+            let profile = Profile {
+                exotic,
+                users: exotic && !protected && seed % 2 == 1,
+                ..Profile::default()
+            };
             let run = |steps: &[Step]| {
                 let dir = tempfile::tempdir().unwrap();
-                std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-                block_on(compare(&mut MountDriver::new(vec![dir.path().to_owned()]), 1, steps))
+                std::fs::set_permissions(
+                    dir.path(),
+                    std::os::unix::fs::PermissionsExt::from_mode(0o755),
+                )
+                .unwrap();
+                block_on(compare(
+                    &mut MountDriver::new(vec![dir.path().to_owned()]),
+                    1,
+                    steps,
+                ))
             };
             if let Err(why) = check_seed(seed, profile, 300, run) {
                 panic!("{why}");
@@ -369,8 +534,8 @@ mod tests {
         }
     }
 
-    /// ext4 gives a whiteout the access list of its directory. If a rename cannot leave a whiteout, ext4 still changes times.
-    /// The oracle once got both wrong.
+    /// ext4 gives a whiteout the access list of its directory. If a rename cannot leave a whiteout,
+    /// ext4 still changes times. The oracle once got both wrong.
     #[test]
     fn whiteouts_match_ext4() {
         let root = tempfile::tempdir().unwrap();
@@ -379,31 +544,65 @@ mod tests {
             return;
         }
         let path = |path: &str| path.to_owned();
-        let mkdir = |name: &str| Op::Mkdir { path: path(name), mode: 0o755 };
-        let whiteout = |from: &str, to: &str| Op::Rename { from: path(from), to: path(to), flag: RenameFlag::Whiteout };
-        let acl = Acl { owner: 7, named: Some((2, 3)), group: 4, other: 1 };
+        let mkdir = |name: &str| Op::Mkdir {
+            path: path(name),
+            mode: 0o755,
+        };
+        let whiteout = |from: &str, to: &str| Op::Rename {
+            from: path(from),
+            to: path(to),
+            flag: RenameFlag::Whiteout,
+        };
+        let acl = Acl {
+            owner: 7,
+            named: Some((2, 3)),
+            group: 4,
+            other: 1,
+        };
         let ops = [
             mkdir("a"),
-            Op::SetAcl { path: path("a"), acl, default: true },
+            Op::SetAcl {
+                path: path("a"),
+                acl,
+                default: true,
+            },
             mkdir("a/b"),
             mkdir("c"),
             mkdir("c/full"),
-            Op::Utimes { path: path("a"), mtime: 7 },
+            Op::Utimes {
+                path: path("a"),
+                mtime: 7,
+            },
             Op::Stat { path: path("a") },
             whiteout("a/b", "c"),
             Op::Stat { path: path("a") },
             whiteout("a/b", "d"),
             Op::Stat { path: path("a/b") },
-            Op::GetAcl { path: path("a/b"), default: false },
+            Op::GetAcl {
+                path: path("a/b"),
+                default: false,
+            },
         ];
         let steps: Vec<Step> = ops.into_iter().map(|op| Step { node: 0, op }).collect();
         block_on(compare(&mut driver, 1, &steps)).unwrap();
-        // In the oracle, a failed rename changes nothing. The comparison makes an exception for ext4 only.
+        // In the oracle, a failed rename changes nothing. The comparison makes an exception for
+        // ext4 only.
         let mut oracle = Oracle::new();
         let outcomes: Vec<Outcome> = steps.iter().map(|step| oracle.run(0, &step.op)).collect();
         assert_eq!(outcomes[7], Err(ENOTEMPTY));
         assert_eq!(outcomes[6], outcomes[8]);
-        let Ok(Reply::Bytes(list)) = &outcomes[11] else { panic!("no list: {:?}", outcomes[11]) };
-        assert_eq!(*list, Acl { owner: 0, named: Some((2, 0)), group: 4, other: 0 }.encode());
+        let Ok(Reply::Bytes(list)) = &outcomes[11] else {
+            panic!("no list: {:?}", outcomes[11])
+        };
+        assert_eq!(
+            *list,
+            Acl {
+                owner: 0,
+                named: Some((2, 0)),
+                group: 4,
+                other: 0
+            }
+            .encode()
+        );
     }
 }

@@ -11,9 +11,9 @@ pub mod soak;
 pub mod sys;
 pub mod trees;
 
-/// The exit code of a comparing program (`coherence`, `fsx2`, `linear`, `oracle`, `rounds`) that has found a difference.
-/// Other failures have other codes: 1 for a test that cannot run, 2 for a wrong argument, 101 for a panic. So a test knows
-/// that a planted bug was found.
+/// The exit code of a comparing program (`coherence`, `fsx2`, `linear`, `oracle`, `rounds`) that
+/// has found a difference. Other failures have other codes: 1 for a test that cannot run, 2 for a
+/// wrong argument, 101 for a panic. So a test knows that a planted bug was found.
 pub const FOUND: u8 = 3;
 
 /// `ci` counts a check that prints this as skipped, and shows the rest of the line.
@@ -30,9 +30,12 @@ pub fn skip(why: &str) {
 /// If the variable holds no whole number.
 #[must_use]
 pub fn size(variable: &str, usual: u32) -> u32 {
-    std::env::var(variable).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a whole number")))
+    std::env::var(variable).map_or(usual, |text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{variable} must be a whole number"))
+    })
 }
 
 /// Describes the exit codes in the `--help` of these programs.
-pub const ENDS: &str = "Ends with 0 if all was as it should be, with 3 if a difference was found, and with another number if it could \
-                        not compare (to the end).";
+pub const ENDS: &str = "Ends with 0 if all was as it should be, with 3 if a difference was found, \
+                        and with another number if it could not compare (to the end).";

@@ -1,13 +1,17 @@
-//! A load that verifies all acknowledged data while faults hit the nodes of a cluster (see the program `rounds`).
+//! A load that verifies all acknowledged data while faults hit the nodes of a cluster (see the
+//! program `rounds`).
 //!
 //! For the small files, three threads work on each mount:
-//! - One writes small files. It makes each file durable, renames it into place, and makes the name durable.
+//! - One writes small files. It makes each file durable, renames it into place, and makes the name
+//!   durable.
 //! - One reads the files that other nodes have just finished.
-//! - One reads and writes *registers*: files with one growing number, which must never be smaller in a later read.
+//! - One reads and writes *registers*: files with one growing number, which must never be smaller
+//!   in a later read.
 //!
 //! The modules `bulk` and `names` have the other kinds.
 //!
-//! The load measures the duration of each call. An error is a failure, unless a fault on the node excuses it.
+//! The load measures the duration of each call. An error is a failure, unless a fault on the node
+//! excuses it.
 
 mod bulk;
 mod names;
@@ -50,7 +54,8 @@ pub enum Kind {
     Locks,
 }
 
-/// The pauses between the steps of each thread. The machine must have enough idle time to show which calls are held up.
+/// The pauses between the steps of each thread. The machine must have enough idle time to show
+/// which calls are held up.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     /// After a step with one small file.
@@ -72,16 +77,23 @@ pub struct Call {
     pub ended: Duration,
 }
 
-/// The longest time in which no call ended on one of the nodes. Only times that begin at most `within` after `moment` count,
-/// and only their part after `moment`.
+/// The longest time in which no call ended on one of the nodes. Only times that begin at most
+/// `within` after `moment` count, and only their part after `moment`.
 #[must_use]
 pub fn standstill(calls: &[Call], moment: Duration, within: Duration) -> Duration {
     let nodes: BTreeSet<usize> = calls.iter().map(|call| call.node).collect();
     let of = |node: usize| {
-        let mut ends: Vec<Duration> = calls.iter().filter(|call| call.node == node).map(|call| call.ended.max(moment)).collect();
+        let mut ends: Vec<Duration> = calls
+            .iter()
+            .filter(|call| call.node == node)
+            .map(|call| call.ended.max(moment))
+            .collect();
         ends.push(moment);
         ends.sort_unstable();
-        ends.windows(2).filter(|pair| pair[0] <= moment + within).map(|pair| pair[1] - pair[0]).max()
+        ends.windows(2)
+            .filter(|pair| pair[0] <= moment + within)
+            .map(|pair| pair[1] - pair[0])
+            .max()
     };
     nodes.into_iter().filter_map(of).max().unwrap_or_default()
 }
@@ -145,7 +157,11 @@ fn nanos(time: Duration) -> u64 {
 /// The contents of a file, which identify it.
 fn content(node: usize, number: u64) -> Vec<u8> {
     let mut bytes = number.to_le_bytes().to_vec();
-    bytes.extend(pattern((number * 16) as u32 + node as u32, 0, (number * 7919 % 12_000) as usize));
+    bytes.extend(pattern(
+        (number * 16) as u32 + node as u32,
+        0,
+        (number * 7919 % 12_000) as usize,
+    ));
     bytes
 }
 
@@ -156,23 +172,28 @@ fn dir(mount: &Path, node: usize) -> PathBuf {
 /// Whether an open file belongs to the mount that its path leads to now.
 fn same_mount(file: &File, path: &Path) -> bool {
     let mount = |file: &File| {
-        let facts = fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd())).ok()?;
-        facts.lines().find_map(|line| Some(line.strip_prefix("mnt_id:")?.trim().to_owned()))
+        let facts =
+            fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", file.as_raw_fd())).ok()?;
+        facts
+            .lines()
+            .find_map(|line| Some(line.strip_prefix("mnt_id:")?.trim().to_owned()))
     };
     File::open(path).is_ok_and(|now| mount(&now) == mount(file))
 }
 
-/// Gives this thread its own descriptors. Otherwise a program that another thread starts would inherit the files of the load.
-/// On a frozen node, it would hang while it closes them.
+/// Gives this thread its own descriptors. Otherwise a program that another thread starts would
+/// inherit the files of the load. On a frozen node, it would hang while it closes them.
 ///
 /// # Panics
 /// If the kernel refuses.
 pub fn stay_apart() {
-    nix::sched::unshare(nix::sched::CloneFlags::CLONE_FILES).expect("a thread can have descriptors of its own");
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_FILES)
+        .expect("a thread can have descriptors of its own");
 }
 
 impl Load {
-    /// Starts the load on all mounts of a file system. `mib` is the size of each large file, and of all files in the pool.
+    /// Starts the load on all mounts of a file system. `mib` is the size of each large file, and of
+    /// all files in the pool.
     ///
     /// # Errors
     /// If its directories cannot be created.
@@ -188,8 +209,12 @@ impl Load {
         names::prepare(&first)?;
         File::open(first.join("load"))?.sync_all()?;
         File::open(&first)?.sync_all()?;
-        let scattering = (1..).zip(&mounts).filter(|_| kinds.contains(&Kind::Scatter));
-        let large = scattering.map(|(node, mount)| Large::create(mount, node, mib).map(Mutex::new)).collect::<io::Result<_>>()?;
+        let scattering = (1..)
+            .zip(&mounts)
+            .filter(|_| kinds.contains(&Kind::Scatter));
+        let large = scattering
+            .map(|(node, mount)| Large::create(mount, node, mib).map(Mutex::new))
+            .collect::<io::Result<_>>()?;
         let node = |mount| Node {
             mount,
             excused: AtomicU64::new(0),
@@ -214,20 +239,38 @@ impl Load {
             losses: AtomicU64::new(0),
             failures: AtomicU64::new(0),
         });
-        let mut load = Load { shared, checked: Mutex::new(vec![0; count]), threads: Vec::new() };
+        let mut load = Load {
+            shared,
+            checked: Mutex::new(vec![0; count]),
+            threads: Vec::new(),
+        };
         for node in 1..=count {
             if kinds.contains(&Kind::Small) {
-                load.spawn(format!("the writer on n{node}"), move |shared, name| shared.write_files(name, node));
-                load.spawn(format!("the reader on n{node}"), move |shared, name| shared.read_files(name, node));
-                load.spawn(format!("the user of registers on n{node}"), move |shared, name| shared.use_registers(name, node));
+                load.spawn(format!("the writer on n{node}"), move |shared, name| {
+                    shared.write_files(name, node)
+                });
+                load.spawn(format!("the reader on n{node}"), move |shared, name| {
+                    shared.read_files(name, node)
+                });
+                load.spawn(
+                    format!("the user of registers on n{node}"),
+                    move |shared, name| shared.use_registers(name, node),
+                );
             }
             if kinds.contains(&Kind::Scatter) {
-                load.spawn(format!("the overwriter on n{node}"), move |shared, name| shared.overwrite(name, node));
+                load.spawn(format!("the overwriter on n{node}"), move |shared, name| {
+                    shared.overwrite(name, node)
+                });
             }
             if kinds.contains(&Kind::Trees) {
-                load.spawn(format!("the builder of trees on n{node}"), move |shared, name| {
-                    shared.repeat_writing(name, pace.small * 4, |number| shared.turn_trees(node, number));
-                });
+                load.spawn(
+                    format!("the builder of trees on n{node}"),
+                    move |shared, name| {
+                        shared.repeat_writing(name, pace.small * 4, |number| {
+                            shared.turn_trees(node, number)
+                        });
+                    },
+                );
             }
             if kinds.contains(&Kind::Locks) {
                 load.spawn(format!("the counter on n{node}"), move |shared, name| {
@@ -254,19 +297,32 @@ impl Load {
 
     /// From now on, errors on a node are excused.
     pub fn excuse(&self, node: usize) {
-        self.shared.nodes[node - 1].excused.store(u64::MAX, Ordering::SeqCst);
+        self.shared.nodes[node - 1]
+            .excused
+            .store(u64::MAX, Ordering::SeqCst);
     }
 
-    /// Waits until every thread has succeeded with a step that began after this call. From then on, errors are not excused.
+    /// Waits until every thread has succeeded with a step that began after this call. From then on,
+    /// errors are not excused.
     ///
     /// # Errors
     /// If a thread does not succeed within `time`. Names the thread.
     pub fn settle(&self, time: Duration) -> Result<(), String> {
         let begun = clock();
-        let late = || self.shared.alive.lock().iter().find(|(_, alive)| **alive < begun).map(|(name, _)| name.clone());
+        let late = || {
+            self.shared
+                .alive
+                .lock()
+                .iter()
+                .find(|(_, alive)| **alive < begun)
+                .map(|(name, _)| name.clone())
+        };
         while let Some(name) = late() {
             if clock() > begun + time || self.shared.end.load(Ordering::SeqCst) {
-                return Err(format!("{name} makes no progress for {:.0?}", clock() - begun));
+                return Err(format!(
+                    "{name} makes no progress for {:.0?}",
+                    clock() - begun
+                ));
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -291,7 +347,15 @@ impl Load {
     /// The calls that have not ended yet.
     #[must_use]
     pub fn open_calls(&self) -> Vec<Call> {
-        self.shared.open.lock().values().map(|call| Call { ended: clock(), ..*call }).collect()
+        self.shared
+            .open
+            .lock()
+            .values()
+            .map(|call| Call {
+                ended: clock(),
+                ..*call
+            })
+            .collect()
     }
 
     /// Lets all threads end after their present steps. Further errors do not count.
@@ -299,35 +363,59 @@ impl Load {
         self.shared.end.store(true, Ordering::SeqCst);
     }
 
-    /// Reads each file that was acknowledged since the last time, on one node each. Returns the number of files.
+    /// Reads each file that was acknowledged since the last time, on one node each. Returns the
+    /// number of files.
     pub fn check_new(&self) -> u64 {
         let (nodes, mut checked) = (self.shared.nodes.len(), self.checked.lock());
-        let files: Vec<(usize, u64)> = self.files().into_iter().filter(|(node, number)| *number > checked[node - 1]).collect();
+        let files: Vec<(usize, u64)> = self
+            .files()
+            .into_iter()
+            .filter(|(node, number)| *number > checked[node - 1])
+            .collect();
         for (node, number) in &files {
             checked[node - 1] = checked[node - 1].max(*number);
         }
-        self.check(&files, |reader, writer, number| (writer + number as usize) % nodes == reader % nodes)
+        self.check(&files, |reader, writer, number| {
+            (writer + number as usize) % nodes == reader % nodes
+        })
     }
 
-    /// Reads all acknowledged files: the small ones on every node, and the large ones on one. Returns the number of files.
+    /// Reads all acknowledged files: the small ones on every node, and the large ones on one.
+    /// Returns the number of files.
     pub fn check_all(&self) -> u64 {
         self.shared.rests.store(true, Ordering::SeqCst);
-        self.shared.check_bulk() + self.shared.check_trees() + self.check(&self.files(), |_, _, _| true)
+        self.shared.check_bulk()
+            + self.shared.check_trees()
+            + self.check(&self.files(), |_, _, _| true)
     }
 
     fn files(&self) -> Vec<(usize, u64)> {
-        let of = |(node, state): (usize, &Node)| state.files.lock().values().map(|number| (node, *number)).collect::<Vec<_>>();
+        let of = |(node, state): (usize, &Node)| {
+            state
+                .files
+                .lock()
+                .values()
+                .map(|number| (node, *number))
+                .collect::<Vec<_>>()
+        };
         (1..).zip(&self.shared.nodes).flat_map(of).collect()
     }
 
-    fn check(&self, files: &[(usize, u64)], reads: impl Fn(usize, usize, u64) -> bool + Sync) -> u64 {
+    fn check(
+        &self,
+        files: &[(usize, u64)],
+        reads: impl Fn(usize, usize, u64) -> bool + Sync,
+    ) -> u64 {
         self.shared.rests.store(true, Ordering::SeqCst);
         std::thread::scope(|scope| {
             for reader in 1..=self.shared.nodes.len() {
                 let reads = &reads;
                 scope.spawn(move || {
                     stay_apart();
-                    for (writer, number) in files.iter().filter(|(writer, number)| reads(reader, *writer, *number)) {
+                    for (writer, number) in files
+                        .iter()
+                        .filter(|(writer, number)| reads(reader, *writer, *number))
+                    {
                         // `call` has already reported the error.
                         let _ = self.shared.read_file(reader, *writer, *number);
                     }
@@ -352,7 +440,10 @@ impl Load {
     /// The number of lost or wrong files and registers, and the number of errors without an excuse.
     #[must_use]
     pub fn complaints(&self) -> (u64, u64) {
-        (self.shared.losses.load(Ordering::SeqCst), self.shared.failures.load(Ordering::SeqCst))
+        (
+            self.shared.losses.load(Ordering::SeqCst),
+            self.shared.failures.load(Ordering::SeqCst),
+        )
     }
 
     /// Ends the load.
@@ -373,7 +464,8 @@ impl Drop for Load {
 }
 
 impl Shared {
-    /// Counts and prints a problem. Problems no longer matter when the load ends, because its cluster may be gone.
+    /// Counts and prints a problem. Problems no longer matter when the load ends, because its
+    /// cluster may be gone.
     fn complain(&self, count: &AtomicU64, what: &str) {
         if !self.end.load(Ordering::SeqCst) && count.fetch_add(1, Ordering::SeqCst) < SHOWN_MAX {
             eprintln!("{what}");
@@ -381,11 +473,17 @@ impl Shared {
     }
 
     /// Runs a call, records its duration, and reports an error that has no excuse.
-    fn call<T>(&self, node: usize, what: &'static str, body: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn call<T>(
+        &self,
+        node: usize,
+        what: &'static str,
+        body: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         self.call_about(clock(), node, what, body)
     }
 
-    /// Like `call`, if the result concerns all changes since a moment. An `fsync` reports a loss long after its fault.
+    /// Like `call`, if the result concerns all changes since a moment. An `fsync` reports a loss
+    /// long after its fault.
     fn call_about<T>(
         &self,
         since: Duration,
@@ -394,12 +492,26 @@ impl Shared {
         body: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
         let (begun, thread) = (clock(), std::thread::current().id());
-        self.open.lock().insert(thread, Call { node, what, begun, ended: begun });
+        self.open.lock().insert(
+            thread,
+            Call {
+                node,
+                what,
+                begun,
+                ended: begun,
+            },
+        );
         let result = body();
         self.open.lock().remove(&thread);
         let ended = clock();
-        self.calls.lock().push(Call { node, what, begun, ended });
-        self.calls_made.fetch_add(result.is_ok().into(), Ordering::SeqCst);
+        self.calls.lock().push(Call {
+            node,
+            what,
+            begun,
+            ended,
+        });
+        self.calls_made
+            .fetch_add(result.is_ok().into(), Ordering::SeqCst);
         if let Err(error) = &result
             && nanos(since) > self.nodes[node - 1].excused.load(Ordering::SeqCst)
         {
@@ -423,8 +535,19 @@ impl Shared {
     }
 
     /// Repeats a step that writes, except while the writers pause.
-    fn repeat_writing(&self, name: &str, pause: Duration, mut step: impl FnMut(u64) -> io::Result<()>) {
-        self.repeat(name, pause, |count| if self.rests.load(Ordering::SeqCst) { Ok(()) } else { step(count) });
+    fn repeat_writing(
+        &self,
+        name: &str,
+        pause: Duration,
+        mut step: impl FnMut(u64) -> io::Result<()>,
+    ) {
+        self.repeat(name, pause, |count| {
+            if self.rests.load(Ordering::SeqCst) {
+                Ok(())
+            } else {
+                step(count)
+            }
+        });
     }
 
     /// A number for a large write that no other one has.
@@ -443,10 +566,16 @@ impl Shared {
         self.repeat_writing(name, self.pace.small, |number| {
             let new = dir.join("new");
             let file = self.call(node, "create", || File::create(&new))?;
-            self.call(node, "write", || file.write_all_at(&content(node, number), 0))?;
+            self.call(node, "write", || {
+                file.write_all_at(&content(node, number), 0)
+            })?;
             self.call(node, "fsync", || file.sync_all())?;
-            self.call(node, "rename", || fs::rename(&new, dir.join((number % SLOTS).to_string())))?;
-            self.call(node, "fsync of the directory", || File::open(&dir)?.sync_all())?;
+            self.call(node, "rename", || {
+                fs::rename(&new, dir.join((number % SLOTS).to_string()))
+            })?;
+            self.call(node, "fsync of the directory", || {
+                File::open(&dir)?.sync_all()
+            })?;
             own.files.lock().insert(number % SLOTS, number);
             own.newest.store(number, Ordering::SeqCst);
             Ok(())
@@ -454,7 +583,9 @@ impl Shared {
     }
 
     fn read_files(&self, name: &str, node: usize) {
-        let others: Vec<usize> = (1..=self.nodes.len()).filter(|other| *other != node || self.nodes.len() == 1).collect();
+        let others: Vec<usize> = (1..=self.nodes.len())
+            .filter(|other| *other != node || self.nodes.len() == 1)
+            .collect();
         self.repeat(name, self.pace.small, |count| {
             let writer = others[count as usize % others.len()];
             match self.nodes[writer - 1].newest.load(Ordering::SeqCst) {
@@ -472,28 +603,43 @@ impl Shared {
             read => read.map(Some),
         })?;
         let Some(bytes) = read else {
-            self.complain(&self.losses, &format!("n{node}: file {number} of n{writer} is lost"));
+            self.complain(
+                &self.losses,
+                &format!("n{node}: file {number} of n{writer} is lost"),
+            );
             return Ok(());
         };
-        let found = bytes.first_chunk().map_or(0, |head| u64::from_le_bytes(*head));
+        let found = bytes
+            .first_chunk()
+            .map_or(0, |head| u64::from_le_bytes(*head));
         if found < number || found % SLOTS != number % SLOTS || bytes != content(writer, found) {
             let length = bytes.len();
             self.complain(
                 &self.losses,
-                &format!("n{node}: file {number} of n{writer} has {length} wrong bytes, apparently from file {found}"),
+                &format!(
+                    "n{node}: file {number} of n{writer} has {length} wrong bytes, apparently \
+                     from file {found}"
+                ),
             );
         }
         Ok(())
     }
 
     /// Reads the number in a register, and the node that wrote it.
-    fn read_register(&self, node: usize, file: &File, path: &Path, floor: u64) -> io::Result<(u64, usize)> {
+    fn read_register(
+        &self,
+        node: usize,
+        file: &File,
+        path: &Path,
+        floor: u64,
+    ) -> io::Result<(u64, usize)> {
         let read = self.call(node, "read of a register", || {
             let mut bytes = [0; 8];
             let read = file.read_exact_at(&mut bytes, 0);
             let value = u64::from_le_bytes(bytes);
             let (number, writer) = (value >> 8, (value & 0xff) as usize);
-            // For up to 1 s, the kernel answers from the cache of a dead mount. After that, it returns errors.
+            // For up to 1 s, the kernel answers from the cache of a dead mount. After that, it
+            // returns errors.
             if (read.is_err() || number < floor) && !same_mount(file, path) {
                 return Ok(None);
             }
@@ -507,8 +653,14 @@ impl Shared {
         let mut unsynced_since: BTreeMap<usize, Duration> = BTreeMap::new();
         self.repeat(name, self.pace.small, |count| {
             let at = count as usize % self.registers.len();
-            let (register, path) = (&self.registers[at], self.nodes[node - 1].mount.join(format!("load/register-{}", at + 1)));
-            // This descriptor stays open, so that the kernel can answer reads from its cached pages.
+            let (register, path) = (
+                &self.registers[at],
+                self.nodes[node - 1]
+                    .mount
+                    .join(format!("load/register-{}", at + 1)),
+            );
+            // This descriptor stays open, so that the kernel can answer reads from its cached
+            // pages.
             let file = match held.remove(&at) {
                 Some(file) => file,
                 None => self.call(node, "open of a register", || File::open(&path))?,
@@ -517,7 +669,13 @@ impl Shared {
             let (number, writer) = self.read_register(node, &file, &path, floor)?;
             held.insert(at, file);
             if number < floor {
-                self.complain(&self.losses, &format!("n{node}: register {} went back from {floor} to {number}", at + 1));
+                self.complain(
+                    &self.losses,
+                    &format!(
+                        "n{node}: register {} went back from {floor} to {number}",
+                        at + 1
+                    ),
+                );
             }
             // A node can read its own writes before they are durable.
             if writer != node {
@@ -526,11 +684,17 @@ impl Shared {
             if self.rests.load(Ordering::SeqCst) {
                 return Ok(());
             }
-            let Some(_writing) = register.writing.try_lock() else { return Ok(()) };
+            let Some(_writing) = register.writing.try_lock() else {
+                return Ok(());
+            };
             let number = self.next.fetch_add(1, Ordering::SeqCst);
-            let file = self.call(node, "open of a register", || File::options().write(true).open(&path))?;
+            let file = self.call(node, "open of a register", || {
+                File::options().write(true).open(&path)
+            })?;
             let since = *unsynced_since.entry(at).or_insert_with(clock);
-            self.call(node, "write of a register", || file.write_all_at(&(number << 8 | node as u64).to_le_bytes(), 0))?;
+            self.call(node, "write of a register", || {
+                file.write_all_at(&(number << 8 | node as u64).to_le_bytes(), 0)
+            })?;
             if count % 4 == 0 {
                 self.call_about(since, node, "fsync of a register", || file.sync_all())?;
                 unsynced_since.remove(&at);

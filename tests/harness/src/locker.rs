@@ -1,8 +1,8 @@
-//! Processes that lock files, and get their commands line by line. Locks belong to processes, so a test of locks needs
-//! several.
+//! Processes that lock files, and get their commands line by line. Locks belong to processes, so a
+//! test of locks needs several.
 //!
-//! The program `locks` has both sides. `locks worker` is such a process ([`work`]), and a test controls it through a
-//! [`Worker`].
+//! The program `locks` has both sides. `locks worker` is such a process ([`work`]), and a test
+//! controls it through a [`Worker`].
 
 use crate::sys::{LockKind, LockMode, lock, lock_in_the_way, open};
 use std::fs::File;
@@ -31,8 +31,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Starts a worker. `program` is the path of `locks`. The worker opens the given files, and commands refer to them by
-    /// their index.
+    /// Starts a worker. `program` is the path of `locks`. The worker opens the given files, and
+    /// commands refer to them by their index.
     ///
     /// # Panics
     /// If the worker does not start.
@@ -54,7 +54,11 @@ impl Worker {
             std::os::unix::process::CommandExt::uid(&mut command, user);
             std::os::unix::process::CommandExt::gid(&mut command, user);
         }
-        command.arg("worker").args(files).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .arg("worker")
+            .args(files)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut child = command.spawn().expect("the program 'locks' can be started");
         let out = child.stdout.take().expect("its output is a pipe");
         let (sender, answers) = mpsc::channel();
@@ -66,7 +70,10 @@ impl Worker {
             }
         });
         let worker = Worker { child, answers };
-        assert_eq!(worker.answer(PROMPT).expect("it answers"), Ok("ready".into()));
+        assert_eq!(
+            worker.answer(PROMPT).expect("it answers"),
+            Ok("ready".into())
+        );
         worker
     }
 
@@ -83,7 +90,8 @@ impl Worker {
     #[track_caller]
     pub fn tell(&mut self, line: &str) {
         let pipe = self.child.stdin.as_mut().expect("its input is a pipe");
-        pipe.write_all(format!("{line}\n").as_bytes()).expect("the worker is running");
+        pipe.write_all(format!("{line}\n").as_bytes())
+            .expect("the worker is running");
     }
 
     /// Returns the next reply. `None` if there is none in time, or if the worker has ended.
@@ -103,7 +111,8 @@ impl Worker {
     #[track_caller]
     pub fn ask(&mut self, line: &str) -> Answer {
         self.tell(line);
-        self.answer(PROMPT).unwrap_or_else(|| panic!("no answer to '{line}'"))
+        self.answer(PROMPT)
+            .unwrap_or_else(|| panic!("no answer to '{line}'"))
     }
 
     /// Kills the worker. Returns how long it took to end, or an error if that takes more than 10 s.
@@ -114,7 +123,9 @@ impl Worker {
             let took = crate::cluster::clock().saturating_sub(begun);
             match self.child.try_wait() {
                 Ok(Some(_)) => return Ok(took),
-                Ok(None) if took < Duration::from_secs(10) => std::thread::sleep(Duration::from_millis(1)),
+                Ok(None) if took < Duration::from_secs(10) => {
+                    std::thread::sleep(Duration::from_millis(1))
+                }
                 _ => return Err(format!("process {} does not die", self.child.id())),
             }
         }
@@ -127,21 +138,27 @@ impl Drop for Worker {
     }
 }
 
-/// The worker process: runs the commands on its standard input until that ends. FILE is the index of a file. The commands
-/// are:
+/// The worker process: runs the commands on its standard input until that ends. FILE is the index
+/// of a file. The commands are:
 ///
 /// - `flock|fcntl|ofd FILE sh|ex|un [START LEN] [wait]`: takes or releases a lock.
 /// - `query FILE sh|ex START LEN`: finds a conflicting lock.
-/// - `count FILE TIMES KIND`: TIMES times, locks the file, increments the number in it, and unlocks it.
+/// - `count FILE TIMES KIND`: TIMES times, locks the file, increments the number in it, and unlocks
+///   it.
 /// - `read FILE`, `write FILE TEXT`, `stat FILE`, `sync FILE`, `remove FILE`.
 /// - `store FILE TEXT`: stores into a shared mapping, which stays until the worker ends.
-/// - `close FILE`: closes another descriptor of the file. `reopen FILE [reading|writing]`: replaces the descriptor.
-/// - Through the descriptor: `chmod FILE MODE`, `chown FILE ID`, `chgrp FILE ID`, `times FILE SECONDS`, `now FILE`,
-///   `setxattr FILE NAME HEX`, `truncate FILE LEN`, `allocate FILE LEN`, `punch FILE LEN`, `copy FILE FILE LEN`.
+/// - `close FILE`: closes another descriptor of the file. `reopen FILE [reading|writing]`: replaces
+///   the descriptor.
+/// - Through the descriptor: `chmod FILE MODE`, `chown FILE ID`, `chgrp FILE ID`,
+///   `times FILE SECONDS`, `now FILE`, `setxattr FILE NAME HEX`, `truncate FILE LEN`,
+///   `allocate FILE LEN`, `punch FILE LEN`, `copy FILE FILE LEN`.
 pub fn work(files: &[std::path::PathBuf]) -> io::Result<()> {
     // A loss blocks a whole session, and each worker stands for a program of its own.
     let _ = nix::unistd::setsid();
-    let mut open: Vec<File> = files.iter().map(|f| open(f, true, 0)).collect::<Result<_, _>>()?;
+    let mut open: Vec<File> = files
+        .iter()
+        .map(|f| open(f, true, 0))
+        .collect::<Result<_, _>>()?;
     let mut out = io::stdout();
     writeln!(out, "ready")?;
     for line in io::stdin().lines() {
@@ -196,7 +213,10 @@ fn change(words: &[&str], file: &File, second: Option<&File>) -> io::Result<()> 
         }
         "setxattr" => {
             let hex = word(3);
-            let byte = |at: usize| hex.get(at..at + 2).and_then(|b| u8::from_str_radix(b, 16).ok());
+            let byte = |at: usize| {
+                hex.get(at..at + 2)
+                    .and_then(|b| u8::from_str_radix(b, 16).ok())
+            };
             let value: Option<Vec<u8>> = (0..hex.len()).step_by(2).map(byte).collect();
             crate::sys::set_xattr_of(file, word(2), &value.ok_or(io::ErrorKind::InvalidInput)?)
         }
@@ -206,25 +226,39 @@ fn change(words: &[&str], file: &File, second: Option<&File>) -> io::Result<()> 
             let how = nix::libc::FALLOC_FL_PUNCH_HOLE | nix::libc::FALLOC_FL_KEEP_SIZE;
             crate::sys::fallocate(file, how, 0, number(2).into())
         }
-        _ => crate::sys::copy_range(file, 0, second.unwrap_or(file), 0, number(3) as usize).map(|_| ()),
+        _ => crate::sys::copy_range(file, 0, second.unwrap_or(file), 0, number(3) as usize)
+            .map(|_| ()),
     }
 }
 
-fn obey(words: &[&str], paths: &[std::path::PathBuf], open_files: &mut [File]) -> io::Result<String> {
+fn obey(
+    words: &[&str],
+    paths: &[std::path::PathBuf],
+    open_files: &mut [File],
+) -> io::Result<String> {
     let word = |at: usize| words.get(at).copied().unwrap_or_default();
     let number = |at: usize| word(at).parse::<u64>().unwrap_or(0);
     let at = number(1) as usize;
     let file = open_files.get(at).ok_or(io::ErrorKind::InvalidInput)?;
     if let Some(kind) = kind(word(0)) {
-        lock(file, kind, mode(word(2)), number(3), number(4), words.last() == Some(&"wait"))?;
+        lock(
+            file,
+            kind,
+            mode(word(2)),
+            number(3),
+            number(4),
+            words.last() == Some(&"wait"),
+        )?;
         return Ok("ok".into());
     }
     match word(0) {
-        "query" => Ok(match lock_in_the_way(file, mode(word(2)), number(3), number(4))? {
-            None => "free".into(),
-            Some((LockMode::Read, start, len, pid)) => format!("sh {start} {len} {pid}"),
-            Some((_, start, len, pid)) => format!("ex {start} {len} {pid}"),
-        }),
+        "query" => Ok(
+            match lock_in_the_way(file, mode(word(2)), number(3), number(4))? {
+                None => "free".into(),
+                Some((LockMode::Read, start, len, pid)) => format!("sh {start} {len} {pid}"),
+                Some((_, start, len, pid)) => format!("ex {start} {len} {pid}"),
+            },
+        ),
         "read" => {
             let mut text = [0; 100];
             let n = file.read_at(&mut text, 0)?;
@@ -239,10 +273,16 @@ fn obey(words: &[&str], paths: &[std::path::PathBuf], open_files: &mut [File]) -
             Ok("ok".into())
         }
         "store" => {
-            Box::leak(Box::new(crate::sys::Mapping::new(file, word(2).len(), true)?)).store(0, word(2).as_bytes())?;
+            Box::leak(Box::new(crate::sys::Mapping::new(
+                file,
+                word(2).len(),
+                true,
+            )?))
+            .store(0, word(2).as_bytes())?;
             Ok("ok".into())
         }
-        "chmod" | "chown" | "chgrp" | "times" | "now" | "setxattr" | "truncate" | "allocate" | "punch" | "copy" => {
+        "chmod" | "chown" | "chgrp" | "times" | "now" | "setxattr" | "truncate" | "allocate"
+        | "punch" | "copy" => {
             change(words, file, open_files.get(number(2) as usize))?;
             Ok("ok".into())
         }
@@ -259,7 +299,10 @@ fn obey(words: &[&str], paths: &[std::path::PathBuf], open_files: &mut [File]) -
             Ok("ok".into())
         }
         "reopen" => {
-            open_files[at] = File::options().read(word(2) != "writing").write(word(2) != "reading").open(&paths[at])?;
+            open_files[at] = File::options()
+                .read(word(2) != "writing")
+                .write(word(2) != "reading")
+                .open(&paths[at])?;
             Ok("ok".into())
         }
         "count" => {
@@ -268,7 +311,10 @@ fn obey(words: &[&str], paths: &[std::path::PathBuf], open_files: &mut [File]) -
                 lock(file, kind, LockMode::Write, 0, 0, true)?;
                 let mut text = [0; 20];
                 let n = file.read_at(&mut text, 0)?;
-                let value: u64 = String::from_utf8_lossy(&text[..n]).trim().parse().unwrap_or(0);
+                let value: u64 = String::from_utf8_lossy(&text[..n])
+                    .trim()
+                    .parse()
+                    .unwrap_or(0);
                 file.write_all_at(format!("{:<20}", value + 1).as_bytes(), 0)?;
                 lock(file, kind, LockMode::Unlock, 0, 0, false)?;
             }

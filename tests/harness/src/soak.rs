@@ -1,4 +1,5 @@
-//! The measurements of a long run (`rounds --soak`): what each node uses, and whether that keeps growing.
+//! The measurements of a long run (`rounds --soak`): what each node uses, and whether that keeps
+//! growing.
 
 pub mod trend;
 pub mod usage;

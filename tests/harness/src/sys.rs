@@ -1,7 +1,9 @@
-//! Thin, safe wrappers of system calls that the standard library lacks, for programs that test mounts.
+//! Thin, safe wrappers of system calls that the standard library lacks, for programs that test
+//! mounts.
 //!
-//! The kernel reads and writes mappings, with `pread` and `pwrite` between the mapping and a scratch file in memory. So an
-//! access beyond the end of a file returns an error (`EFAULT`), and does not kill the test with SIGBUS.
+//! The kernel reads and writes mappings, with `pread` and `pwrite` between the mapping and a
+//! scratch file in memory. So an access beyond the end of a file returns an error (`EFAULT`), and
+//! does not kill the test with SIGBUS.
 
 use nix::libc;
 use std::ffi::CString;
@@ -19,7 +21,11 @@ pub fn c_path(path: &Path) -> io::Result<CString> {
 
 /// Returns the error in `errno` if the result is negative.
 fn check(result: libc::c_int) -> io::Result<()> {
-    if result >= 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if result >= 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }
 
 fn count(result: libc::ssize_t) -> io::Result<usize> {
@@ -37,11 +43,22 @@ pub struct Handle {
 
 /// The handle of a file (`name_to_handle_at`). It is valid on every node.
 pub fn handle(path: &Path) -> io::Result<Handle> {
-    let mut handle = Handle { len: 128, kind: 0, bytes: [0; 128] };
+    let mut handle = Handle {
+        len: 128,
+        kind: 0,
+        bytes: [0; 128],
+    };
     let (path, mut mount) = (c_path(path)?, 0i32);
     // SAFETY: the path is a C string, and the handle contains its own capacity.
     let done = unsafe {
-        libc::syscall(libc::SYS_name_to_handle_at, libc::AT_FDCWD, path.as_ptr(), &raw mut handle, &raw mut mount, 0i64)
+        libc::syscall(
+            libc::SYS_name_to_handle_at,
+            libc::AT_FDCWD,
+            path.as_ptr(),
+            &raw mut handle,
+            &raw mut mount,
+            0i64,
+        )
     };
     check(done as i32).map(|()| handle)
 }
@@ -51,7 +68,12 @@ pub fn open_handle(root: &File, handle: &Handle) -> io::Result<File> {
     let mut handle = handle.clone();
     // SAFETY: the handle is valid, contains its length, and outlives the call.
     let fd = unsafe {
-        libc::syscall(libc::SYS_open_by_handle_at, root.as_raw_fd(), &raw mut handle, libc::O_RDONLY | libc::O_CLOEXEC)
+        libc::syscall(
+            libc::SYS_open_by_handle_at,
+            root.as_raw_fd(),
+            &raw mut handle,
+            libc::O_RDONLY | libc::O_CLOEXEC,
+        )
     };
     check(fd as i32)?;
     // SAFETY: the kernel has just created this descriptor, and no other code uses it.
@@ -87,31 +109,56 @@ pub fn write_async(file: &File, bytes: &[u8], offset: u64) -> io::Result<usize> 
         result: i64,
         second: i64,
     }
-    let (fd, buffer, len) = (file.as_raw_fd() as u32, bytes.as_ptr() as u64, bytes.len() as u64);
-    let mut request = Request { opcode: PWRITE, fd, buffer, len, offset: offset as i64, ..Request::default() };
+    let (fd, buffer, len) = (
+        file.as_raw_fd() as u32,
+        bytes.as_ptr() as u64,
+        bytes.len() as u64,
+    );
+    let mut request = Request {
+        opcode: PWRITE,
+        fd,
+        buffer,
+        len,
+        offset: offset as i64,
+        ..Request::default()
+    };
     let (mut context, mut event) = (0u64, Event::default());
     let none: *const libc::timespec = std::ptr::null();
-    // SAFETY: the structures have the kernel's layout, and they and the bytes live until the request has ended.
+    // SAFETY: the structures have the kernel's layout, and they and the bytes live until the
+    // request has ended.
     unsafe {
         check(libc::syscall(libc::SYS_io_setup, 1i64, &raw mut context) as i32)?;
         let requests = [&raw mut request];
-        let ended = check(libc::syscall(libc::SYS_io_submit, context, 1i64, requests.as_ptr()) as i32)
-            .and_then(|()| check(libc::syscall(libc::SYS_io_getevents, context, 1i64, 1i64, &raw mut event, none) as i32));
+        let ended =
+            check(libc::syscall(libc::SYS_io_submit, context, 1i64, requests.as_ptr()) as i32)
+                .and_then(|()| {
+                    check(libc::syscall(
+                        libc::SYS_io_getevents,
+                        context,
+                        1i64,
+                        1i64,
+                        &raw mut event,
+                        none,
+                    ) as i32)
+                });
         check(libc::syscall(libc::SYS_io_destroy, context) as i32)?;
         ended?;
     }
     usize::try_from(event.result).map_err(|_| io::Error::from_raw_os_error(-event.result as i32))
 }
 
-/// While this exists, the thread acts as another user, without any capabilities or supplementary groups.
+/// While this exists, the thread acts as another user, without any capabilities or supplementary
+/// groups.
 pub struct Acting(std::marker::PhantomData<*mut ()>);
 
 impl Acting {
-    /// Starts acting as a user. Makes the system calls directly, because the C library would change all threads.
+    /// Starts acting as a user. Makes the system calls directly, because the C library would change
+    /// all threads.
     pub fn begin(uid: u32, gid: u32) -> io::Result<Acting> {
         let same = -1i64;
         let none: *const libc::gid_t = std::ptr::null();
-        // SAFETY: these calls change only the calling thread's credentials, and an empty list is not read.
+        // SAFETY: these calls change only the calling thread's credentials, and an empty list is
+        // not read.
         unsafe {
             check(libc::syscall(libc::SYS_setgroups, 0i64, none) as i32)?;
             check(libc::syscall(libc::SYS_setresgid, same, i64::from(gid), same) as i32)?;
@@ -127,7 +174,8 @@ impl Drop for Acting {
         let (same, root) = (-1i64, 0i64);
         // SAFETY: as above. The real user is still root.
         let back = unsafe {
-            libc::syscall(libc::SYS_setresuid, same, root, same) == 0 && libc::syscall(libc::SYS_setresgid, same, root, same) == 0
+            libc::syscall(libc::SYS_setresuid, same, root, same) == 0
+                && libc::syscall(libc::SYS_setresgid, same, root, same) == 0
         };
         assert!(back, "root again");
     }
@@ -135,7 +183,11 @@ impl Drop for Acting {
 
 /// Opens a file with additional flags (`O_DIRECT`, `O_APPEND` …).
 pub fn open(path: &Path, write: bool, flags: libc::c_int) -> io::Result<File> {
-    OpenOptions::new().read(true).write(write).custom_flags(flags).open(path)
+    OpenOptions::new()
+        .read(true)
+        .write(write)
+        .custom_flags(flags)
+        .open(path)
 }
 
 /// `fallocate`.
@@ -145,10 +197,25 @@ pub fn fallocate(file: &File, mode: libc::c_int, offset: u64, len: u64) -> io::R
 }
 
 /// `copy_file_range`. Returns the number of bytes that were copied.
-pub fn copy_range(from: &File, from_offset: u64, to: &File, to_offset: u64, len: usize) -> io::Result<usize> {
+pub fn copy_range(
+    from: &File,
+    from_offset: u64,
+    to: &File,
+    to_offset: u64,
+    len: usize,
+) -> io::Result<usize> {
     let (mut source, mut target) = (from_offset as i64, to_offset as i64);
     // SAFETY: the descriptors are open, and the offsets live as long as the call.
-    count(unsafe { libc::copy_file_range(from.as_raw_fd(), &mut source, to.as_raw_fd(), &mut target, len, 0) })
+    count(unsafe {
+        libc::copy_file_range(
+            from.as_raw_fd(),
+            &mut source,
+            to.as_raw_fd(),
+            &mut target,
+            len,
+            0,
+        )
+    })
 }
 
 /// The whole contents of a scratch file.
@@ -164,7 +231,14 @@ pub fn send_file(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let end = at + len as i64;
     while at < end {
         // SAFETY: the descriptors are open, and the offset lives as long as the call.
-        let n = unsafe { libc::sendfile(scratch.as_raw_fd(), file.as_raw_fd(), &mut at, (end - at) as usize) };
+        let n = unsafe {
+            libc::sendfile(
+                scratch.as_raw_fd(),
+                file.as_raw_fd(),
+                &mut at,
+                (end - at) as usize,
+            )
+        };
         if count(n)? == 0 {
             break;
         }
@@ -180,7 +254,14 @@ pub fn splice(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         // SAFETY: the descriptors are open, and the offset lives as long as the call.
         let n = unsafe {
             let (from, to) = (file.as_raw_fd(), writer.as_raw_fd());
-            libc::splice(from, &mut at, to, std::ptr::null_mut(), (end - at) as usize, 0)
+            libc::splice(
+                from,
+                &mut at,
+                to,
+                std::ptr::null_mut(),
+                (end - at) as usize,
+                0,
+            )
         };
         let (n, had) = (count(n)?, bytes.len());
         if n == 0 {
@@ -192,7 +273,8 @@ pub fn splice(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Runs a closure with the file permissions of an ordinary user. Only this thread changes, and only for that time.
+/// Runs a closure with the file permissions of an ordinary user. Only this thread changes, and only
+/// for that time.
 pub fn as_user<T>(user: u32, what: impl FnOnce() -> T) -> T {
     struct Back(libc::c_int);
     impl Drop for Back {
@@ -208,7 +290,11 @@ pub fn as_user<T>(user: u32, what: impl FnOnce() -> T) -> T {
 
 /// `linkat` of an open file: gives it a name, even if it was created without one (`O_TMPFILE`).
 pub fn link_open(file: &File, to: &Path) -> io::Result<()> {
-    let (from, to, at) = (CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?, c_path(to)?, libc::AT_FDCWD);
+    let (from, to, at) = (
+        CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?,
+        c_path(to)?,
+        libc::AT_FDCWD,
+    );
     // SAFETY: both paths outlive the call.
     check(unsafe { libc::linkat(at, from.as_ptr(), at, to.as_ptr(), libc::AT_SYMLINK_FOLLOW) })
 }
@@ -219,10 +305,15 @@ pub fn sync_all(within: &File) -> io::Result<()> {
     check(unsafe { libc::syncfs(within.as_raw_fd()) })
 }
 
-/// Whether a mount has the file system's own device number (docs/semantics.md). Only then does `syncfs` reach the daemon.
+/// Whether a mount has the file system's own device number (docs/semantics.md). Only then does
+/// `syncfs` reach the daemon.
 pub fn has_own_number(mount: &Path) -> io::Result<bool> {
     const LOOP_MAJOR: u32 = 7;
-    Ok(libc::major(std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(mount)?)) == LOOP_MAJOR)
+    Ok(
+        libc::major(std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(
+            mount,
+        )?)) == LOOP_MAJOR,
+    )
 }
 
 /// `umount`.
@@ -248,14 +339,30 @@ pub fn seek(file: &File, offset: i64, whence: libc::c_int) -> io::Result<u64> {
 pub fn set_xattr(path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
     let (path, name) = (c_path(path)?, CString::new(name)?);
     // SAFETY: the strings and the value outlive the call, and the length is the value's.
-    check(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) })
+    check(unsafe {
+        libc::setxattr(
+            path.as_ptr(),
+            name.as_ptr(),
+            value.as_ptr().cast(),
+            value.len(),
+            0,
+        )
+    })
 }
 
 /// `fsetxattr`.
 pub fn set_xattr_of(file: &File, name: &str, value: &[u8]) -> io::Result<()> {
     let name = CString::new(name)?;
     // SAFETY: the string and the value outlive the call, and the length is the value's.
-    check(unsafe { libc::fsetxattr(file.as_raw_fd(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) })
+    check(unsafe {
+        libc::fsetxattr(
+            file.as_raw_fd(),
+            name.as_ptr(),
+            value.as_ptr().cast(),
+            value.len(),
+            0,
+        )
+    })
 }
 
 /// `removexattr`.
@@ -269,7 +376,14 @@ pub fn remove_xattr(path: &Path, name: &str) -> io::Result<()> {
 pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
     let (path, name, mut value) = (c_path(path)?, CString::new(name)?, vec![0u8; 65_536]);
     // SAFETY: the strings and the buffer outlive the call, and the length is the buffer's.
-    let n = count(unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) })?;
+    let n = count(unsafe {
+        libc::getxattr(
+            path.as_ptr(),
+            name.as_ptr(),
+            value.as_mut_ptr().cast(),
+            value.len(),
+        )
+    })?;
     value.truncate(n);
     Ok(value)
 }
@@ -278,7 +392,14 @@ pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
 pub fn get_xattr_of(file: &File, name: &str) -> io::Result<Vec<u8>> {
     let (name, mut value) = (CString::new(name)?, vec![0u8; 65_536]);
     // SAFETY: the string and the buffer outlive the call, and the length is the buffer's.
-    let n = count(unsafe { libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) })?;
+    let n = count(unsafe {
+        libc::fgetxattr(
+            file.as_raw_fd(),
+            name.as_ptr(),
+            value.as_mut_ptr().cast(),
+            value.len(),
+        )
+    })?;
     value.truncate(n);
     Ok(value)
 }
@@ -287,21 +408,39 @@ pub fn get_xattr_of(file: &File, name: &str) -> io::Result<Vec<u8>> {
 pub fn set_xattr_how(path: &Path, name: &[u8], value: &[u8], flags: libc::c_int) -> io::Result<()> {
     let (path, name) = (c_path(path)?, CString::new(name)?);
     // SAFETY: the strings and the value outlive the call, and the length is the value's.
-    check(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), flags) })
+    check(unsafe {
+        libc::setxattr(
+            path.as_ptr(),
+            name.as_ptr(),
+            value.as_ptr().cast(),
+            value.len(),
+            flags,
+        )
+    })
 }
 
-/// `getxattr` with a buffer of this size. Returns the result of the call, which is the length of the value.
+/// `getxattr` with a buffer of this size. Returns the result of the call, which is the length of
+/// the value.
 pub fn get_xattr_into(path: &Path, name: &[u8], size: usize) -> io::Result<usize> {
     let (path, name, mut value) = (c_path(path)?, CString::new(name)?, vec![0u8; size]);
-    let place = if size == 0 { std::ptr::null_mut() } else { value.as_mut_ptr() };
+    let place = if size == 0 {
+        std::ptr::null_mut()
+    } else {
+        value.as_mut_ptr()
+    };
     // SAFETY: the strings and the buffer outlive the call, and the length is the buffer's.
     count(unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), place.cast(), size) })
 }
 
-/// `listxattr` with a buffer of this size. Returns the result of the call, which is the length of the list.
+/// `listxattr` with a buffer of this size. Returns the result of the call, which is the length of
+/// the list.
 pub fn list_xattr_into(path: &Path, size: usize) -> io::Result<usize> {
     let (path, mut list) = (c_path(path)?, vec![0u8; size]);
-    let place = if size == 0 { std::ptr::null_mut() } else { list.as_mut_ptr() };
+    let place = if size == 0 {
+        std::ptr::null_mut()
+    } else {
+        list.as_mut_ptr()
+    };
     // SAFETY: the path and the buffer outlive the call, and the length is the buffer's.
     count(unsafe { libc::listxattr(path.as_ptr(), place.cast(), size) })
 }
@@ -312,7 +451,13 @@ pub fn generation(file: &File) -> io::Result<u32> {
     const FS_IOC_GETVERSION: u64 = 0x8008_7601;
     let mut generation = [0u32; 2];
     // SAFETY: the descriptor is open, and the buffer has space for a `long`.
-    check(unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_GETVERSION as _, generation.as_mut_ptr()) })?;
+    check(unsafe {
+        libc::ioctl(
+            file.as_raw_fd(),
+            FS_IOC_GETVERSION as _,
+            generation.as_mut_ptr(),
+        )
+    })?;
     Ok(generation[0])
 }
 
@@ -321,24 +466,40 @@ pub fn path_limit(path: &Path, name: libc::c_int) -> io::Result<i64> {
     let path = c_path(path)?;
     // SAFETY: the path outlives the call.
     let limit = unsafe { libc::pathconf(path.as_ptr(), name) };
-    if limit < 0 { Err(io::Error::last_os_error()) } else { Ok(limit) }
+    if limit < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(limit)
+    }
 }
 
 /// `statx` of a path, with all fields.
 pub fn statx(path: &Path) -> io::Result<libc::statx> {
     let path = c_path(path)?;
-    let (flags, all) = (libc::AT_SYMLINK_NOFOLLOW, libc::STATX_BASIC_STATS | libc::STATX_BTIME);
-    // SAFETY: zeros are a valid value of this structure, and the path and the structure outlive the call.
+    let (flags, all) = (
+        libc::AT_SYMLINK_NOFOLLOW,
+        libc::STATX_BASIC_STATS | libc::STATX_BTIME,
+    );
+    // SAFETY: zeros are a valid value of this structure, and the path and the structure outlive the
+    // call.
     unsafe {
         let mut found: libc::statx = std::mem::zeroed();
-        check(libc::statx(libc::AT_FDCWD, path.as_ptr(), flags, all, &raw mut found))?;
+        check(libc::statx(
+            libc::AT_FDCWD,
+            path.as_ptr(),
+            flags,
+            all,
+            &raw mut found,
+        ))?;
         Ok(found)
     }
 }
 
 fn names(list: &[u8]) -> Vec<String> {
     let names = list.split(|b| *b == 0).filter(|n| !n.is_empty());
-    let mut names: Vec<_> = names.map(|n| String::from_utf8_lossy(n).into_owned()).collect();
+    let mut names: Vec<_> = names
+        .map(|n| String::from_utf8_lossy(n).into_owned())
+        .collect();
     names.sort();
     names
 }
@@ -355,7 +516,8 @@ pub fn list_xattr(path: &Path) -> io::Result<Vec<String>> {
 pub fn list_xattr_of(file: &File) -> io::Result<Vec<String>> {
     let mut list = vec![0u8; 65_536];
     // SAFETY: the buffer outlives the call, and the length is the buffer's.
-    let n = count(unsafe { libc::flistxattr(file.as_raw_fd(), list.as_mut_ptr().cast(), list.len()) })?;
+    let n =
+        count(unsafe { libc::flistxattr(file.as_raw_fd(), list.as_mut_ptr().cast(), list.len()) })?;
     Ok(names(&list[..n]))
 }
 
@@ -366,21 +528,36 @@ pub fn access(path: &Path, mode: libc::c_int) -> io::Result<()> {
     check(unsafe { libc::access(path.as_ptr(), mode) })
 }
 
-/// Sets the modification time with `utimensat`, in nanoseconds since 1970. The access time stays the same.
+/// Sets the modification time with `utimensat`, in nanoseconds since 1970. The access time stays
+/// the same.
 pub fn set_mtime(path: &Path, nanoseconds: i64) -> io::Result<()> {
     let path = c_path(path)?;
     let times = [
-        libc::timespec { tv_sec: 0, tv_nsec: libc::UTIME_OMIT },
-        libc::timespec { tv_sec: nanoseconds.div_euclid(1_000_000_000), tv_nsec: nanoseconds.rem_euclid(1_000_000_000) },
+        libc::timespec {
+            tv_sec: 0,
+            tv_nsec: libc::UTIME_OMIT,
+        },
+        libc::timespec {
+            tv_sec: nanoseconds.div_euclid(1_000_000_000),
+            tv_nsec: nanoseconds.rem_euclid(1_000_000_000),
+        },
     ];
     // SAFETY: the path and the two times outlive the call.
-    check(unsafe { libc::utimensat(libc::AT_FDCWD, path.as_ptr(), times.as_ptr(), libc::AT_SYMLINK_NOFOLLOW) })
+    check(unsafe {
+        libc::utimensat(
+            libc::AT_FDCWD,
+            path.as_ptr(),
+            times.as_ptr(),
+            libc::AT_SYMLINK_NOFOLLOW,
+        )
+    })
 }
 
 /// An open directory, which can be listed several times.
 pub struct Directory(*mut libc::DIR);
 
-// SAFETY: a DIR can be used from any thread, but only from one at a time. It is owned here, and only used through `&mut`.
+// SAFETY: a DIR can be used from any thread, but only from one at a time. It is owned here, and
+// only used through `&mut`.
 unsafe impl Send for Directory {}
 
 impl Directory {
@@ -389,7 +566,11 @@ impl Directory {
         let path = c_path(path)?;
         // SAFETY: the path outlives the call.
         let dir = unsafe { libc::opendir(path.as_ptr()) };
-        if dir.is_null() { Err(io::Error::last_os_error()) } else { Ok(Directory(dir)) }
+        if dir.is_null() {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(Directory(dir))
+        }
     }
 
     /// `fdopendir`.
@@ -397,7 +578,11 @@ impl Directory {
         let fd = file.into_raw_fd();
         // SAFETY: the descriptor is open, and no other code owns it any more.
         let dir = unsafe { libc::fdopendir(fd) };
-        if dir.is_null() { Err(io::Error::last_os_error()) } else { Ok(Directory(dir)) }
+        if dir.is_null() {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(Directory(dir))
+        }
     }
 
     fn fd(&self) -> libc::c_int {
@@ -408,7 +593,8 @@ impl Directory {
     /// `openat`.
     pub fn open_file(&self, name: &str, flags: libc::c_int) -> io::Result<File> {
         let name = CString::new(name)?;
-        // SAFETY: the name outlives the call. The returned descriptor is new, and no other code uses it.
+        // SAFETY: the name outlives the call. The returned descriptor is new, and no other code
+        // uses it.
         unsafe {
             let fd = libc::openat(self.fd(), name.as_ptr(), flags | libc::O_CLOEXEC);
             check(fd)?;
@@ -437,7 +623,8 @@ impl Directory {
 
     /// `seekdir`, to a position from [`Self::tell`].
     pub fn seek(&mut self, place: i64) {
-        // SAFETY: the DIR is open as long as `self` lives. The file system handles invalid positions.
+        // SAFETY: the DIR is open as long as `self` lives. The file system handles invalid
+        // positions.
         unsafe { libc::seekdir(self.0, place) };
     }
 
@@ -448,10 +635,19 @@ impl Directory {
         let entry = unsafe { libc::readdir64(self.0) };
         if entry.is_null() {
             let error = io::Error::last_os_error();
-            return if error.raw_os_error() == Some(0) { Ok(None) } else { Err(error) };
+            return if error.raw_os_error() == Some(0) {
+                Ok(None)
+            } else {
+                Err(error)
+            };
         }
         // SAFETY: the entry is valid until the next call, and its name ends with a zero.
-        let (name, ino) = unsafe { (std::ffi::CStr::from_ptr((*entry).d_name.as_ptr()), (*entry).d_ino) };
+        let (name, ino) = unsafe {
+            (
+                std::ffi::CStr::from_ptr((*entry).d_name.as_ptr()),
+                (*entry).d_ino,
+            )
+        };
         Ok(Some((name.to_bytes().to_vec(), ino)))
     }
 
@@ -498,19 +694,47 @@ unsafe impl Send for Mapping {}
 impl Mapping {
     /// Maps the first `len` bytes, at least one. The mapping can extend beyond the end of the file.
     pub fn new(file: &File, len: usize, write: bool) -> io::Result<Mapping> {
-        Mapping::with(file, len, libc::PROT_READ | if write { libc::PROT_WRITE } else { 0 }, libc::MAP_SHARED)
+        Mapping::with(
+            file,
+            len,
+            libc::PROT_READ | if write { libc::PROT_WRITE } else { 0 },
+            libc::MAP_SHARED,
+        )
     }
 
-    /// Creates a private mapping (`MAP_PRIVATE`), so stores do not change the file. The file need not be open for writing.
+    /// Creates a private mapping (`MAP_PRIVATE`), so stores do not change the file. The file need
+    /// not be open for writing.
     pub fn private(file: &File, len: usize) -> io::Result<Mapping> {
-        Mapping::with(file, len, libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE)
+        Mapping::with(
+            file,
+            len,
+            libc::PROT_READ | libc::PROT_WRITE,
+            libc::MAP_PRIVATE,
+        )
     }
 
     fn with(file: &File, len: usize, rights: libc::c_int, how: libc::c_int) -> io::Result<Mapping> {
         let scratch = memory_file()?;
         // SAFETY: the kernel chooses a free address for the new mapping.
-        let start = unsafe { libc::mmap(std::ptr::null_mut(), len.max(1), rights, how, file.as_raw_fd(), 0) };
-        if start == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(Mapping { start, len: len.max(1), scratch }) }
+        let start = unsafe {
+            libc::mmap(
+                std::ptr::null_mut(),
+                len.max(1),
+                rights,
+                how,
+                file.as_raw_fd(),
+                0,
+            )
+        };
+        if start == libc::MAP_FAILED {
+            Err(io::Error::last_os_error())
+        } else {
+            Ok(Mapping {
+                start,
+                len: len.max(1),
+                scratch,
+            })
+        }
     }
 
     fn place(&self, offset: usize, len: usize) -> *mut libc::c_void {
@@ -525,8 +749,11 @@ impl Mapping {
         let mut done = 0;
         while done < len {
             let place = self.place(offset + done, len - done);
-            // SAFETY: the kernel checks the address, which is inside the mapping. It writes no memory of this program.
-            done += count(unsafe { libc::pwrite(self.scratch.as_raw_fd(), place, len - done, done as i64) })?;
+            // SAFETY: the kernel checks the address, which is inside the mapping. It writes no
+            // memory of this program.
+            done += count(unsafe {
+                libc::pwrite(self.scratch.as_raw_fd(), place, len - done, done as i64)
+            })?;
         }
         std::os::unix::fs::FileExt::read_exact_at(&self.scratch, &mut bytes, 0)?;
         Ok(bytes)
@@ -538,8 +765,16 @@ impl Mapping {
         let mut done = 0;
         while done < bytes.len() {
             let place = self.place(offset + done, bytes.len() - done);
-            // SAFETY: the kernel writes only inside the mapping, and this program has no references to that.
-            let n = count(unsafe { libc::pread(self.scratch.as_raw_fd(), place, bytes.len() - done, done as i64) })?;
+            // SAFETY: the kernel writes only inside the mapping, and this program has no references
+            // to that.
+            let n = count(unsafe {
+                libc::pread(
+                    self.scratch.as_raw_fd(),
+                    place,
+                    bytes.len() - done,
+                    done as i64,
+                )
+            })?;
             if n == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -584,9 +819,16 @@ pub enum LockMode {
     Unlock,
 }
 
-/// Locks or unlocks a range. With `len` 0 it extends to the end of the file, even if that moves. `flock` locks whole files
-/// only.
-pub fn lock(file: &File, kind: LockKind, mode: LockMode, start: u64, len: u64, wait: bool) -> io::Result<()> {
+/// Locks or unlocks a range. With `len` 0 it extends to the end of the file, even if that moves.
+/// `flock` locks whole files only.
+pub fn lock(
+    file: &File,
+    kind: LockKind,
+    mode: LockMode,
+    start: u64,
+    len: u64,
+    wait: bool,
+) -> io::Result<()> {
     let fd = file.as_raw_fd();
     if kind == LockKind::Flock {
         let how = match mode {
@@ -624,7 +866,12 @@ fn region(mode: LockMode, start: u64, len: u64) -> libc::flock {
 }
 
 /// `F_GETLK`: a conflicting lock of another process, with its mode, start, length and process id.
-pub fn lock_in_the_way(file: &File, mode: LockMode, start: u64, len: u64) -> io::Result<Option<(LockMode, u64, u64, i32)>> {
+pub fn lock_in_the_way(
+    file: &File,
+    mode: LockMode,
+    start: u64,
+    len: u64,
+) -> io::Result<Option<(LockMode, u64, u64, i32)>> {
     let mut lock = region(mode, start, len);
     // SAFETY: the descriptor is open, and the structure outlives the call, which can change it.
     check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &raw mut lock) })?;
@@ -633,28 +880,42 @@ pub fn lock_in_the_way(file: &File, mode: LockMode, start: u64, len: u64) -> io:
         libc::F_RDLCK => LockMode::Read,
         _ => LockMode::Write,
     };
-    Ok(Some((mode, lock.l_start as u64, lock.l_len as u64, lock.l_pid)))
+    Ok(Some((
+        mode,
+        lock.l_start as u64,
+        lock.l_len as u64,
+        lock.l_pid,
+    )))
 }
 
 /// Whether a program is installed, in `$PATH` or in Debian's directory for PostgreSQL.
 #[must_use]
 pub fn is_installed(program: &str) -> bool {
-    let mut places: Vec<std::path::PathBuf> = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
-    for version in std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten() {
+    let mut places: Vec<std::path::PathBuf> =
+        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
+    for version in std::fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         places.push(version.path().join("bin"));
     }
     places.iter().any(|place| place.join(program).exists())
 }
 
-/// The settings of this machine that forbid operations which the oracle allows. These are the ones that are not 0.
+/// The settings of this machine that forbid operations which the oracle allows. These are the ones
+/// that are not 0.
 #[must_use]
 pub fn protections() -> Vec<String> {
-    let paths = ["symlinks", "regular", "fifos"].map(|what| format!("/proc/sys/fs/protected_{what}"));
-    let is_set = |path: &String| !std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "0");
+    let paths =
+        ["symlinks", "regular", "fifos"].map(|what| format!("/proc/sys/fs/protected_{what}"));
+    let is_set =
+        |path: &String| !std::fs::read_to_string(path).is_ok_and(|value| value.trim() == "0");
     paths.into_iter().filter(is_set).collect()
 }
 
-/// Whether the kernel passes `syncfs` on to Pulsar's mounts. It does from Linux 6.18 on, in the machine's first mount namespace.
+/// Whether the kernel passes `syncfs` on to Pulsar's mounts. It does from Linux 6.18 on, in the
+/// machine's first mount namespace.
 #[must_use]
 pub fn passes_syncfs() -> bool {
     use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,5 @@
-//! Trees of small files. `bench` measures the speed on them, and a test of real clusters counts the requests.
+//! Trees of small files. `bench` measures the speed on them, and a test of real clusters counts the
+//! requests.
 
 use cluster::prng::Prng;
 use std::fs::{self, File, Permissions};
@@ -25,7 +26,9 @@ impl SourceTree {
 
     /// Makes the archive in a temporary directory that all users can read.
     pub fn new() -> io::Result<SourceTree> {
-        let tree = SourceTree { dir: tempfile::tempdir()? };
+        let tree = SourceTree {
+            dir: tempfile::tempdir()?,
+        };
         let dir = tree.dir.path();
         let mut prng = Prng::new(1);
         for i in 0..Self::FILES {
@@ -37,12 +40,21 @@ impl SourceTree {
             let lines = 4 + prng.below(most);
             let mut text = String::new();
             for _ in 0..lines {
-                text.push_str(&format!("let value_{:x} = {};\n", prng.below(4096), prng.below(1_000_000)));
+                text.push_str(&format!(
+                    "let value_{:x} = {};\n",
+                    prng.below(4096),
+                    prng.below(1_000_000)
+                ));
             }
             fs::write(sub.join(format!("file{i}.rs")), text)?;
         }
         // Git reads a file again if it is as new as the index.
-        if !Command::new("tar").args(["cf", "tree.tar", "--mtime=2020-01-01", "src"]).current_dir(dir).status()?.success() {
+        if !Command::new("tar")
+            .args(["cf", "tree.tar", "--mtime=2020-01-01", "src"])
+            .current_dir(dir)
+            .status()?
+            .success()
+        {
             return Err(io::Error::other("tar failed"));
         }
         fs::remove_dir_all(dir.join("src"))?;
@@ -69,8 +81,16 @@ impl WideTree {
     /// Computes the paths, and touches no file.
     #[must_use]
     pub fn new(top: &Path, files: usize) -> WideTree {
-        let path = |i| top.join(format!("part{}/module{}/file{i}", i / Self::WIDTH / Self::WIDTH, i / Self::WIDTH));
-        WideTree { files: (0..files).map(path).collect() }
+        let path = |i| {
+            top.join(format!(
+                "part{}/module{}/file{i}",
+                i / Self::WIDTH / Self::WIDTH,
+                i / Self::WIDTH
+            ))
+        };
+        WideTree {
+            files: (0..files).map(path).collect(),
+        }
     }
 
     /// The paths of the files.
@@ -83,13 +103,19 @@ impl WideTree {
     pub fn create(&self) -> io::Result<()> {
         for files in self.files.chunks(Self::WIDTH) {
             files[0].parent().map_or(Ok(()), fs::create_dir_all)?;
-            files.iter().try_for_each(|file| File::create_new(file).map(drop))?;
+            files
+                .iter()
+                .try_for_each(|file| File::create_new(file).map(drop))?;
         }
         Ok(())
     }
 
-    /// Calls `stat` for each file. `fs::metadata` would also ask for the time of birth, which only some file systems know.
+    /// Calls `stat` for each file. `fs::metadata` would also ask for the time of birth, which only
+    /// some file systems know.
     pub fn stat(&self) -> io::Result<()> {
-        Ok(self.files.iter().try_for_each(|file| nix::sys::stat::stat(file).map(drop))?)
+        Ok(self
+            .files
+            .iter()
+            .try_for_each(|file| nix::sys::stat::stat(file).map(drop))?)
     }
 }

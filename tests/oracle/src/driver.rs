@@ -1,4 +1,5 @@
-//! Drivers run operations on a file system that should behave like POSIX, and compare it with the oracle.
+//! Drivers run operations on a file system that should behave like POSIX, and compare it with the
+//! oracle.
 
 use crate::generate::{Generator, Profile, listing, shrink};
 use crate::op::errno::ENOTEMPTY;
@@ -11,7 +12,11 @@ use std::future::Future;
 /// # Panics
 /// If no runtime can be created.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime")
+        .block_on(future)
 }
 
 /// A file system that can run operations.
@@ -25,8 +30,8 @@ pub trait Driver {
     }
 }
 
-/// A driver that returns wrong data, to prove that the comparison finds it. Every `period`th read returns the bytes of the
-/// previous read.
+/// A driver that returns wrong data, to prove that the comparison finds it. Every `period`th read
+/// returns the bytes of the previous read.
 pub struct Stale<D> {
     inner: D,
     period: u32,
@@ -37,7 +42,12 @@ pub struct Stale<D> {
 impl<D> Stale<D> {
     /// Wraps a driver.
     pub fn new(inner: D, period: u32) -> Self {
-        Stale { inner, period, reads: 0, last: Vec::new() }
+        Stale {
+            inner,
+            period,
+            reads: 0,
+            last: Vec::new(),
+        }
     }
 }
 
@@ -48,13 +58,19 @@ impl<D: Driver> Driver for Stale<D> {
 
     async fn run(&mut self, node: usize, op: &Op) -> Outcome {
         let outcome = self.inner.run(node, op).await;
-        let Ok(Reply::Bytes(bytes)) = &outcome else { return outcome };
+        let Ok(Reply::Bytes(bytes)) = &outcome else {
+            return outcome;
+        };
         if bytes.is_empty() || !matches!(op, Op::Read { .. }) {
             return outcome;
         }
         self.reads += 1;
         let old = std::mem::replace(&mut self.last, bytes.clone());
-        if self.reads.is_multiple_of(self.period) { Ok(Reply::Bytes(old)) } else { outcome }
+        if self.reads.is_multiple_of(self.period) {
+            Ok(Reply::Bytes(old))
+        } else {
+            outcome
+        }
     }
 }
 
@@ -64,8 +80,8 @@ impl Driver for Oracle {
     }
 }
 
-/// Runs steps on a driver and on the oracle. Finally compares the whole trees as every node sees them. The error describes
-/// the first difference.
+/// Runs steps on a driver and on the oracle. Finally compares the whole trees as every node sees
+/// them. The error describes the first difference.
 pub async fn compare(driver: &mut impl Driver, nodes: usize, steps: &[Step]) -> Result<(), String> {
     let traits = driver.traits();
     let mut oracle = Oracle::with(traits);
@@ -77,10 +93,16 @@ pub async fn compare(driver: &mut impl Driver, nodes: usize, steps: &[Step]) -> 
         }
         let right = oracle.run(*node, op);
         let got = driver.run(*node, op).await;
-        comparer.compare(op, &right, &got).map_err(|what| format!("step {at} on n{}: {what}", node + 1))?;
+        comparer
+            .compare(op, &right, &got)
+            .map_err(|what| format!("step {at} on n{}: {what}", node + 1))?;
         if traits.shows_failed_whiteouts
             && right == Err(ENOTEMPTY)
-            && let Op::Rename { from, flag: RenameFlag::Whiteout | RenameFlag::WhiteoutNoReplace, .. } = op.inner()
+            && let Op::Rename {
+                from,
+                flag: RenameFlag::Whiteout | RenameFlag::WhiteoutNoReplace,
+                ..
+            } = op.inner()
         {
             oracle.touch_parent(from);
         }
@@ -102,7 +124,9 @@ pub async fn compare_trees(
 ) -> Result<(), String> {
     use crate::op::{FileKind, OpenHow};
     const SLOT: u8 = 250;
-    let mut ops = vec![Op::Readdir { path: String::new() }];
+    let mut ops = vec![Op::Readdir {
+        path: String::new(),
+    }];
     for (path, kind) in oracle.tree() {
         ops.push(Op::Stat { path: path.clone() });
         match kind {
@@ -110,8 +134,19 @@ pub async fn compare_trees(
             FileKind::Symlink => ops.push(Op::Readlink { path }),
             FileKind::File => {
                 ops.push(Op::ListXattr { path: path.clone() });
-                ops.push(Op::Open { slot: SLOT, path, how: OpenHow { read: true, ..OpenHow::default() } });
-                ops.push(Op::Read { slot: SLOT, offset: 0, len: 1 << 20 });
+                ops.push(Op::Open {
+                    slot: SLOT,
+                    path,
+                    how: OpenHow {
+                        read: true,
+                        ..OpenHow::default()
+                    },
+                });
+                ops.push(Op::Read {
+                    slot: SLOT,
+                    offset: 0,
+                    len: 1 << 20,
+                });
                 ops.push(Op::Close { slot: SLOT });
             }
             FileKind::Fifo | FileKind::Other => {}
@@ -125,9 +160,14 @@ pub async fn compare_trees(
     Ok(())
 }
 
-/// Compares a random sequence. If it fails, the error contains a shortened sequence as a listing. `run` must create a new
-/// driver and call [`compare`] with the steps that it gets.
-pub fn check_seed(seed: u64, profile: Profile, len: usize, run: impl FnMut(&[Step]) -> Result<(), String>) -> Result<(), String> {
+/// Compares a random sequence. If it fails, the error contains a shortened sequence as a listing.
+/// `run` must create a new driver and call [`compare`] with the steps that it gets.
+pub fn check_seed(
+    seed: u64,
+    profile: Profile,
+    len: usize,
+    run: impl FnMut(&[Step]) -> Result<(), String>,
+) -> Result<(), String> {
     check_seed_with(seed, profile, len, 400, run)
 }
 
@@ -140,10 +180,15 @@ pub fn check_seed_with(
     mut run: impl FnMut(&[Step]) -> Result<(), String>,
 ) -> Result<(), String> {
     let steps = Generator::sequence(seed, profile, len);
-    let Err(first) = run(&steps) else { return Ok(()) };
+    let Err(first) = run(&steps) else {
+        return Ok(());
+    };
     let short = shrink(steps, tries, |steps| run(steps).is_err());
     let why = run(&short).err().unwrap_or(first);
-    Err(format!("seed {seed}: {why}\nshortest failing sequence found:\n{}", listing(&short)))
+    Err(format!(
+        "seed {seed}: {why}\nshortest failing sequence found:\n{}",
+        listing(&short)
+    ))
 }
 
 #[cfg(test)]
@@ -152,9 +197,13 @@ mod tests {
 
     #[test]
     fn the_oracle_finds_stale_reads() {
-        let profile = Profile { data_percent: 80, ..Profile::default() };
+        let profile = Profile {
+            data_percent: 80,
+            ..Profile::default()
+        };
         let found = (0..20).filter(|seed| {
-            let run = |steps: &[Step]| block_on(compare(&mut Stale::new(Oracle::new(), 3), 1, steps));
+            let run =
+                |steps: &[Step]| block_on(compare(&mut Stale::new(Oracle::new(), 3), 1, steps));
             check_seed(*seed, profile, 200, run).is_err()
         });
         assert!(found.count() > 10);

@@ -31,14 +31,25 @@ impl Default for Profile {
     fn default() -> Self {
         let (data_percent, huge, exotic) = (50, true, true);
         let (limit, direct, users) = (false, false, false);
-        Profile { nodes: 1, write_max: 20_000, offset_max: 200_000, data_percent, huge, limit, exotic, direct, users }
+        Profile {
+            nodes: 1,
+            write_max: 20_000,
+            offset_max: 200_000,
+            data_percent,
+            huge,
+            limit,
+            exotic,
+            direct,
+            users,
+        }
     }
 }
 
 /// Slots for open files on each node.
 pub const SLOTS: u8 = 4;
 
-/// Generates plausible operations. It runs each on its own oracle, so that most operations find an existing file.
+/// Generates plausible operations. It runs each on its own oracle, so that most operations find an
+/// existing file.
 pub struct Generator {
     rng: Rng,
     profile: Profile,
@@ -49,7 +60,11 @@ impl Generator {
     /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64, profile: Profile) -> Self {
-        Generator { rng: Rng::new(seed), profile, oracle: Oracle::new() }
+        Generator {
+            rng: Rng::new(seed),
+            profile,
+            oracle: Oracle::new(),
+        }
     }
 
     /// Returns a whole sequence.
@@ -59,7 +74,10 @@ impl Generator {
         let mut steps = Vec::with_capacity(len);
         if profile.users {
             // Give all users rights in the top directory. Otherwise only root could do anything.
-            let op = Op::Chmod { path: String::new(), mode: 0o1777 - 0o1000 * (seed % 2) as u32 };
+            let op = Op::Chmod {
+                path: String::new(),
+                mode: 0o1777 - 0o1000 * (seed % 2) as u32,
+            };
             let _ = generator.oracle.run(0, &op);
             steps.push(Step { node: 0, op });
         }
@@ -77,7 +95,11 @@ impl Generator {
     pub fn next_step_on(&mut self, nodes: &[usize]) -> Step {
         loop {
             let node = self.rng.pick(nodes).copied().unwrap_or(0);
-            let op = if self.profile.users { self.op_of_somebody() } else { self.op() };
+            let op = if self.profile.users {
+                self.op_of_somebody()
+            } else {
+                self.op()
+            };
             if self.oracle.opens_unsuited(&op) {
                 continue;
             }
@@ -101,12 +123,21 @@ impl Generator {
     }
 
     fn existing(&mut self, wanted: impl Fn(FileKind) -> bool) -> Option<String> {
-        let tree: Vec<_> = self.oracle.tree().into_iter().filter(|(_, kind)| wanted(*kind)).collect();
+        let tree: Vec<_> = self
+            .oracle
+            .tree()
+            .into_iter()
+            .filter(|(_, kind)| wanted(*kind))
+            .collect();
         self.rng.pick(&tree).map(|(path, _)| path.clone())
     }
 
     fn dir(&mut self) -> String {
-        let dir = if self.rng.percent(40) { None } else { self.existing(|k| k == FileKind::Dir) };
+        let dir = if self.rng.percent(40) {
+            None
+        } else {
+            self.existing(|k| k == FileKind::Dir)
+        };
         // Deep trees only make paths longer.
         dir.filter(|d| d.split('/').count() < 4).unwrap_or_default()
     }
@@ -119,9 +150,17 @@ impl Generator {
         {
             return path;
         }
-        let dir = if self.rng.percent(4) { self.existing(|_| true).unwrap_or_default() } else { self.dir() };
+        let dir = if self.rng.percent(4) {
+            self.existing(|_| true).unwrap_or_default()
+        } else {
+            self.dir()
+        };
         let name = self.name();
-        if dir.is_empty() { name } else { format!("{dir}/{name}") }
+        if dir.is_empty() {
+            name
+        } else {
+            format!("{dir}/{name}")
+        }
     }
 
     fn file(&mut self) -> String {
@@ -152,7 +191,11 @@ impl Generator {
     /// The size for a truncation.
     fn size(&mut self) -> u64 {
         let size = self.offset();
-        if self.profile.limit && size >= 4 << 40 { FILE_SIZE_MAX } else { size }
+        if self.profile.limit && size >= 4 << 40 {
+            FILE_SIZE_MAX
+        } else {
+            size
+        }
     }
 
     fn len(&mut self) -> u32 {
@@ -168,13 +211,29 @@ impl Generator {
 
     /// Returns an operation, usually for a non-root user. Favours operations on permissions.
     fn op_of_somebody(&mut self) -> Op {
-        let op = if self.rng.percent(12) { self.rights_op() } else { self.op() };
+        let op = if self.rng.percent(12) {
+            self.rights_op()
+        } else {
+            self.op()
+        };
         match self.rng.below(10) {
             // A link to an open file leads through /proc, where only root has access.
             _ if matches!(op, Op::LinkOpen { .. }) => op,
             0..2 => op,
-            2..7 => Op::As { user: User { uid: 1000, gid: 1000 }, op: Box::new(op) },
-            _ => Op::As { user: User { uid: 2000, gid: 1000 }, op: Box::new(op) },
+            2..7 => Op::As {
+                user: User {
+                    uid: 1000,
+                    gid: 1000,
+                },
+                op: Box::new(op),
+            },
+            _ => Op::As {
+                user: User {
+                    uid: 2000,
+                    gid: 1000,
+                },
+                op: Box::new(op),
+            },
         }
     }
 
@@ -182,18 +241,38 @@ impl Generator {
         const DIRS: [u32; 8] = [0o777, 0o1777, 0o2777, 0o3775, 0o2770, 0o755, 0o711, 0o1770];
         const FILES: [u32; 8] = [0o4755, 0o2755, 0o6777, 0o2745, 0o4644, 0o666, 0o640, 0o6711];
         let is_dir = self.rng.percent(50);
-        let wanted = if is_dir { FileKind::Dir } else { FileKind::File };
-        let path = self.existing(|kind| kind == wanted).unwrap_or_else(|| "a".into());
+        let wanted = if is_dir {
+            FileKind::Dir
+        } else {
+            FileKind::File
+        };
+        let path = self
+            .existing(|kind| kind == wanted)
+            .unwrap_or_else(|| "a".into());
         let number = self.rng.below(8) as usize;
         match self.rng.below(10) {
-            0..6 => Op::Chmod { path, mode: if is_dir { DIRS[number] } else { FILES[number] } },
-            6..9 => Op::Chown { path, uid: self.rng.below(3) as u32 * 1000, gid: self.rng.below(3) as u32 * 1000 },
-            _ => Op::Utimes { path, mtime: self.rng.next_u64() as u32 >> 1 },
+            0..6 => Op::Chmod {
+                path,
+                mode: if is_dir { DIRS[number] } else { FILES[number] },
+            },
+            6..9 => Op::Chown {
+                path,
+                uid: self.rng.below(3) as u32 * 1000,
+                gid: self.rng.below(3) as u32 * 1000,
+            },
+            _ => Op::Utimes {
+                path,
+                mtime: self.rng.next_u64() as u32 >> 1,
+            },
         }
     }
 
     fn op(&mut self) -> Op {
-        if self.rng.percent(self.profile.data_percent) { self.data_op() } else { self.name_op() }
+        if self.rng.percent(self.profile.data_percent) {
+            self.data_op()
+        } else {
+            self.name_op()
+        }
     }
 
     fn data_op(&mut self) -> Op {
@@ -211,24 +290,72 @@ impl Generator {
                 };
                 // An open file needs at least one access mode. `O_TRUNC` needs the right to write.
                 let read = how.read || !how.write;
-                let how = OpenHow { read, truncate: how.truncate && how.write, append: how.append && how.write, ..how };
-                let how = OpenHow { exclusive: how.exclusive && how.create, ..how };
-                Op::Open { slot, path: self.file(), how }
+                let how = OpenHow {
+                    read,
+                    truncate: how.truncate && how.write,
+                    append: how.append && how.write,
+                    ..how
+                };
+                let how = OpenHow {
+                    exclusive: how.exclusive && how.create,
+                    ..how
+                };
+                Op::Open {
+                    slot,
+                    path: self.file(),
+                    how,
+                }
             }
             20..26 => Op::Close { slot },
-            26 => Op::OpenNameless { slot, dir: self.dir(), mode: 0o600 + self.rng.below(0o100) as u32 },
-            27..52 => Op::Write { slot, offset: self.offset(), len: self.len(), fill: self.rng.next_u64() as u32 },
-            52..76 => Op::Read { slot, offset: self.offset(), len: self.len() * 2 },
-            76..82 => Op::Truncate { slot, size: self.size() },
-            82 => Op::Seek { slot, offset: self.offset(), data: self.rng.percent(50) },
+            26 => Op::OpenNameless {
+                slot,
+                dir: self.dir(),
+                mode: 0o600 + self.rng.below(0o100) as u32,
+            },
+            27..52 => Op::Write {
+                slot,
+                offset: self.offset(),
+                len: self.len(),
+                fill: self.rng.next_u64() as u32,
+            },
+            52..76 => Op::Read {
+                slot,
+                offset: self.offset(),
+                len: self.len() * 2,
+            },
+            76..82 => Op::Truncate {
+                slot,
+                size: self.size(),
+            },
+            82 => Op::Seek {
+                slot,
+                offset: self.offset(),
+                data: self.rng.percent(50),
+            },
             83 => {
                 let (to, from_offset, to_offset) = (self.slot(), self.offset(), self.offset());
-                Op::Copy { from: slot, from_offset, to, to_offset, len: self.len() }
+                Op::Copy {
+                    from: slot,
+                    from_offset,
+                    to,
+                    to_offset,
+                    len: self.len(),
+                }
             }
             84..88 if self.profile.exotic => {
-                let what = [Fallocate::Allocate, Fallocate::KeepSize, Fallocate::PunchHole, Fallocate::ZeroRange];
+                let what = [
+                    Fallocate::Allocate,
+                    Fallocate::KeepSize,
+                    Fallocate::PunchHole,
+                    Fallocate::ZeroRange,
+                ];
                 let what = what[self.rng.below(4) as usize];
-                Op::Fallocate { slot, what, offset: self.rng.below(self.profile.offset_max), len: u64::from(self.len()) + 1 }
+                Op::Fallocate {
+                    slot,
+                    what,
+                    offset: self.rng.below(self.profile.offset_max),
+                    len: u64::from(self.len()) + 1,
+                }
             }
             84..93 => Op::Fsync { slot },
             _ => Op::Fstat { slot },
@@ -238,10 +365,18 @@ impl Generator {
     fn name_op(&mut self) -> Op {
         let exotic = self.profile.exotic;
         match self.rng.below(100) {
-            0..12 => Op::Mkdir { path: self.path(false), mode: 0o700 + self.rng.below(0o100) as u32 },
+            0..12 => Op::Mkdir {
+                path: self.path(false),
+                mode: 0o700 + self.rng.below(0o100) as u32,
+            },
             12 if exotic && self.rng.percent(50) => {
-                let what = [Special::CharDevice, Special::BlockDevice, Special::Socket][self.rng.below(3) as usize];
-                Op::MknodSpecial { path: self.path(false), what, mode: 0o600 + self.rng.below(0o100) as u32 }
+                let what = [Special::CharDevice, Special::BlockDevice, Special::Socket]
+                    [self.rng.below(3) as usize];
+                Op::MknodSpecial {
+                    path: self.path(false),
+                    what,
+                    mode: 0o600 + self.rng.below(0o100) as u32,
+                }
             }
             12..17 => Op::Mknod {
                 path: self.path(false),
@@ -250,14 +385,31 @@ impl Generator {
             },
             17..21 => {
                 let target = self.path(true);
-                Op::Symlink { target, path: self.path(false) }
+                Op::Symlink {
+                    target,
+                    path: self.path(false),
+                }
             }
-            21 => Op::LinkOpen { slot: self.slot(), to: self.path(false) },
-            22..28 => Op::Link { from: self.file(), to: self.path(false) },
+            21 => Op::LinkOpen {
+                slot: self.slot(),
+                to: self.path(false),
+            },
+            22..28 => Op::Link {
+                from: self.file(),
+                to: self.path(false),
+            },
             28..37 => Op::Unlink { path: self.file() },
             37..42 => {
-                let path = self.existing(|k| k == FileKind::Dir).unwrap_or_else(|| "a".into());
-                Op::Rmdir { path: if self.rng.percent(10) { self.path(true) } else { path } }
+                let path = self
+                    .existing(|k| k == FileKind::Dir)
+                    .unwrap_or_else(|| "a".into());
+                Op::Rmdir {
+                    path: if self.rng.percent(10) {
+                        self.path(true)
+                    } else {
+                        path
+                    },
+                }
             }
             42..57 => {
                 let flag = match self.rng.below(10) {
@@ -268,37 +420,92 @@ impl Generator {
                     _ => RenameFlag::Replace,
                 };
                 let old = self.rng.percent(40);
-                Op::Rename { from: self.path(true), to: self.path(old), flag }
+                Op::Rename {
+                    from: self.path(true),
+                    to: self.path(old),
+                    flag,
+                }
             }
-            57..70 => Op::Stat { path: self.path(true) },
+            57..70 => Op::Stat {
+                path: self.path(true),
+            },
             70..78 => {
                 let dir = self.dir();
-                Op::Readdir { path: if self.rng.percent(5) { self.path(true) } else { dir } }
+                Op::Readdir {
+                    path: if self.rng.percent(5) {
+                        self.path(true)
+                    } else {
+                        dir
+                    },
+                }
             }
-            78..81 => Op::Readlink { path: self.existing(|k| k == FileKind::Symlink).unwrap_or_else(|| "a".into()) },
+            78..81 => Op::Readlink {
+                path: self
+                    .existing(|k| k == FileKind::Symlink)
+                    .unwrap_or_else(|| "a".into()),
+            },
             81..84 => Op::FsyncDir { path: self.dir() },
             84 => {
                 let size = self.size();
-                Op::TruncatePath { path: self.path(true), size }
+                Op::TruncatePath {
+                    path: self.path(true),
+                    size,
+                }
             }
             85 | 86 => {
-                let bits = if self.rng.percent(30) { 0o10000 } else { 0o1000 };
-                Op::Chmod { path: self.path(true), mode: self.rng.below(bits) as u32 }
+                let bits = if self.rng.percent(30) {
+                    0o10000
+                } else {
+                    0o1000
+                };
+                Op::Chmod {
+                    path: self.path(true),
+                    mode: self.rng.below(bits) as u32,
+                }
             }
-            87..89 => {
-                Op::Chown { path: self.path(true), uid: self.rng.below(4) as u32 * 1000, gid: self.rng.below(4) as u32 * 1000 }
-            }
-            89..91 => Op::Utimes { path: self.path(true), mtime: self.rng.next_u64() as u32 >> 1 },
-            _ if !exotic => Op::Stat { path: self.path(true) },
+            87..89 => Op::Chown {
+                path: self.path(true),
+                uid: self.rng.below(4) as u32 * 1000,
+                gid: self.rng.below(4) as u32 * 1000,
+            },
+            89..91 => Op::Utimes {
+                path: self.path(true),
+                mtime: self.rng.next_u64() as u32 >> 1,
+            },
+            _ if !exotic => Op::Stat {
+                path: self.path(true),
+            },
             91..95 => {
-                let how = [XattrHow::Any, XattrHow::Any, XattrHow::Create, XattrHow::Replace][self.rng.below(4) as usize];
-                let len = if self.rng.percent(20) { self.rng.below(900) } else { self.rng.below(60) } as u32;
-                Op::SetXattr { path: self.path(true), name: self.attribute(), fill: self.rng.next_u64() as u32, len, how }
+                let how = [
+                    XattrHow::Any,
+                    XattrHow::Any,
+                    XattrHow::Create,
+                    XattrHow::Replace,
+                ][self.rng.below(4) as usize];
+                let len = if self.rng.percent(20) {
+                    self.rng.below(900)
+                } else {
+                    self.rng.below(60)
+                } as u32;
+                Op::SetXattr {
+                    path: self.path(true),
+                    name: self.attribute(),
+                    fill: self.rng.next_u64() as u32,
+                    len,
+                    how,
+                }
             }
-            95 => Op::GetXattr { path: self.path(true), name: self.attribute() },
-            96 => Op::ListXattr { path: self.path(true) },
+            95 => Op::GetXattr {
+                path: self.path(true),
+                name: self.attribute(),
+            },
+            96 => Op::ListXattr {
+                path: self.path(true),
+            },
             97..99 => {
-                let path = self.existing(|k| matches!(k, FileKind::File | FileKind::Dir)).unwrap_or_else(|| "a".into());
+                let path = self
+                    .existing(|k| matches!(k, FileKind::File | FileKind::Dir))
+                    .unwrap_or_else(|| "a".into());
                 let default = self.rng.percent(40);
                 if self.rng.percent(50) {
                     return Op::GetAcl { path, default };
@@ -306,19 +513,42 @@ impl Generator {
                 let mut perm = || self.rng.below(8) as u16;
                 let (owner, group, other, named) = (perm(), perm(), perm(), (perm(), perm()));
                 let named = self.rng.percent(70).then_some(named);
-                Op::SetAcl { path, acl: Acl { owner, named, group, other }, default }
+                Op::SetAcl {
+                    path,
+                    acl: Acl {
+                        owner,
+                        named,
+                        group,
+                        other,
+                    },
+                    default,
+                }
             }
-            _ => Op::RemoveXattr { path: self.path(true), name: self.attribute() },
+            _ => Op::RemoveXattr {
+                path: self.path(true),
+                name: self.attribute(),
+            },
         }
     }
 
     fn attribute(&mut self) -> String {
-        ["user.a", "user.b", "user.long-name-of-an-attribute", "trusted.t"][self.rng.below(4) as usize].into()
+        [
+            "user.a",
+            "user.b",
+            "user.long-name-of-an-attribute",
+            "trusted.t",
+        ][self.rng.below(4) as usize]
+            .into()
     }
 }
 
-/// Shortens a failing sequence. Removes ever smaller parts as long as the rest still fails, in at most `tries` runs.
-pub fn shrink<T: Clone>(items: Vec<T>, tries: usize, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+/// Shortens a failing sequence. Removes ever smaller parts as long as the rest still fails, in at
+/// most `tries` runs.
+pub fn shrink<T: Clone>(
+    items: Vec<T>,
+    tries: usize,
+    mut fails: impl FnMut(&[T]) -> bool,
+) -> Vec<T> {
     let mut best = items;
     let mut left = tries;
     let mut run = (best.len() / 2).max(1);
@@ -348,7 +578,10 @@ pub fn shrink<T: Clone>(items: Vec<T>, tries: usize, mut fails: impl FnMut(&[T])
 /// Formats a sequence as lines that can be copied into a test.
 #[must_use]
 pub fn listing(steps: &[Step]) -> String {
-    steps.iter().map(|s| format!("  n{}: {:?}\n", s.node + 1, s.op)).collect()
+    steps
+        .iter()
+        .map(|s| format!("  n{}: {:?}\n", s.node + 1, s.op))
+        .collect()
 }
 
 #[cfg(test)]
@@ -357,10 +590,30 @@ mod tests {
 
     #[test]
     fn the_seed_alone_decides_a_sequence() {
-        let steps = Generator::sequence(1, Profile { nodes: 3, ..Profile::default() }, 2000);
-        assert_eq!(steps, Generator::sequence(1, Profile { nodes: 3, ..Profile::default() }, 2000));
+        let steps = Generator::sequence(
+            1,
+            Profile {
+                nodes: 3,
+                ..Profile::default()
+            },
+            2000,
+        );
+        assert_eq!(
+            steps,
+            Generator::sequence(
+                1,
+                Profile {
+                    nodes: 3,
+                    ..Profile::default()
+                },
+                2000
+            )
+        );
         let mut oracle = Oracle::new();
-        let good = steps.iter().filter(|s| oracle.run(s.node, &s.op).is_ok()).count();
+        let good = steps
+            .iter()
+            .filter(|s| oracle.run(s.node, &s.op).is_ok())
+            .count();
         assert!(good > 800, "only {good} of 2000 operations succeed");
     }
 

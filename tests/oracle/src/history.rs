@@ -1,32 +1,41 @@
-//! Concurrent histories of one object. Clients use it at the same time, and each call is recorded with its beginning and end.
-//! Then `linear` searches for an order of the calls in which the oracle gives the same replies.
+//! Concurrent histories of one object. Clients use it at the same time, and each call is recorded
+//! with its beginning and end. Then `linear` searches for an order of the calls in which the oracle
+//! gives the same replies.
 //!
-//! An object is the contents of a file, or the names in a directory. The clients write, append, truncate, read and query a
-//! file through descriptors that stay open. Or they create, link, move, remove, look up and list names. Times are values of
-//! one counter, so "A ended before B began" is exact, whatever the clocks show.
+//! An object is the contents of a file, or the names in a directory. The clients write, append,
+//! truncate, read and query a file through descriptors that stay open. Or they create, link, move,
+//! remove, look up and list names. Times are values of one counter, so "A ended before B began" is
+//! exact, whatever the clocks show.
 //!
 //! Calls that Linux does not make atomic are not checked as if they were:
-//! - A listing is checked name by name. Each name must have existed, or been missing, at *some* moment of the listing. So a
-//!   name that moves meanwhile can appear twice, under both names, or not at all. POSIX allows that.
-//! - `link` and `lstat` look a name up at one moment, and use the inode at another. `rename` can find before it calls the
-//!   file system that both names lead to one file with several names, or that their kinds do not match.
-//! - A read through the page cache uses a read-only descriptor, and is checked page by page. On every file system, the kernel
-//!   takes no lock against writers there. Each page must be as it was at some moment of the read, with zeros beyond the end
-//!   of the file. The length must match the size of the file at some moment. All other reads are atomic.
-//! - Such a read can stop between two pages if the file was longer at one moment and shorter at another. With FUSE it can
-//!   stop anywhere between the two sizes if a write or `fallocate` runs on the same node. The kernel then extends its file
-//!   size to the end of that call. For an append, it computes that end from the size that it has cached. If another node
-//!   truncates the file meanwhile, the read can stop later by the length of the append.
-//! - With FUSE, such a read can also find zeros where a `fallocate` on the same node creates them. The kernel then also
-//!   zeroes its own pages, perhaps over newer data from another node.
-//! - A call may or may not have taken effect if it failed with an error that a fault excuses, or if its client died.
+//! - A listing is checked name by name. Each name must have existed, or been missing, at *some*
+//!   moment of the listing. So a name that moves meanwhile can appear twice, under both names, or
+//!   not at all. POSIX allows that.
+//! - `link` and `lstat` look a name up at one moment, and use the inode at another. `rename` can
+//!   find before it calls the file system that both names lead to one file with several names, or
+//!   that their kinds do not match.
+//! - A read through the page cache uses a read-only descriptor, and is checked page by page. On
+//!   every file system, the kernel takes no lock against writers there. Each page must be as it was
+//!   at some moment of the read, with zeros beyond the end of the file. The length must match the
+//!   size of the file at some moment. All other reads are atomic.
+//! - Such a read can stop between two pages if the file was longer at one moment and shorter at
+//!   another. With FUSE it can stop anywhere between the two sizes if a write or `fallocate` runs
+//!   on the same node. The kernel then extends its file size to the end of that call. For an
+//!   append, it computes that end from the size that it has cached. If another node truncates the
+//!   file meanwhile, the read can stop later by the length of the append.
+//! - With FUSE, such a read can also find zeros where a `fallocate` on the same node creates them.
+//!   The kernel then also zeroes its own pages, perhaps over newer data from another node.
+//! - A call may or may not have taken effect if it failed with an error that a fault excuses, or if
+//!   its client died.
 //!
-//! A crash can undo the last changes of the node that used the object last. It undoes none that were durable: fsync'd, or
-//! followed by a use on another node ([`History::loss`]).
+//! A crash can undo the last changes of the node that used the object last. It undoes none that
+//! were durable: fsync'd, or followed by a use on another node ([`History::loss`]).
 
 use crate::driver::Driver;
 use crate::linear::{Call, Gathered, Spec, Verdict, check};
-use crate::op::{Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Stat, errno, pattern};
+use crate::op::{
+    Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Stat, errno, pattern,
+};
 use crate::reference::Oracle;
 use cluster::testing::Rng;
 use parking_lot::Mutex;
@@ -50,7 +59,8 @@ pub enum Object {
 
 /// The names that the clients use.
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-/// The slots in which a client has the file open: for reading and writing, for appending, and for reading only.
+/// The slots in which a client has the file open: for reading and writing, for appending, and for
+/// reading only.
 const READ_WRITE: u8 = 0;
 const APPEND: u8 = 1;
 const READ_ONLY: u8 = 2;
@@ -100,19 +110,21 @@ pub struct Decided {
     pub configurations: usize,
     /// Whether the search stopped because there were too many configurations.
     pub undecided: bool,
-    /// Number of calls that failed with `ESTALE`. The inode behind their path disappeared, and again when the kernel repeated
-    /// the walk.
+    /// Number of calls that failed with `ESTALE`. The inode behind their path disappeared, and
+    /// again when the kernel repeated the walk.
     pub stale: usize,
 }
 
-/// Checks that the histories of some objects prove something. An undecided history counts as correct, so most must be
-/// decided. Without overlapping calls, there is only one possible order.
+/// Checks that the histories of some objects prove something. An undecided history counts as
+/// correct, so most must be decided. Without overlapping calls, there is only one possible order.
 ///
 /// # Errors
 /// The reason why they prove nothing.
 pub fn enough(objects: u64, undecided: u64, overlapping: u64) -> Result<(), String> {
     if undecided * 4 > objects {
-        return Err(format!("{undecided} of {objects} histories were too complex to decide"));
+        return Err(format!(
+            "{undecided} of {objects} histories were too complex to decide"
+        ));
     }
     if overlapping == 0 {
         return Err("no calls overlapped".into());
@@ -134,7 +146,12 @@ impl Client {
     /// Creates a client.
     #[must_use]
     pub fn new(number: usize, node: usize, rng: Rng) -> Self {
-        Client { number, node, rng, made: 0 }
+        Client {
+            number,
+            node,
+            rng,
+            made: 0,
+        }
     }
 
     /// The client's random numbers, also used for its pauses.
@@ -162,16 +179,48 @@ impl Client {
 
     fn data(&mut self, fill: u32, offset: u64, len: u32, size_max: u64, all: u32) -> Op {
         match self.rng.below(100) {
-            0..25 => Op::Write { slot: READ_WRITE, offset, len, fill },
-            25..35 => Op::Write { slot: APPEND, offset: 0, len: len.min(200), fill },
-            35..43 => Op::Truncate { slot: READ_WRITE, size: self.rng.below(size_max) },
+            0..25 => Op::Write {
+                slot: READ_WRITE,
+                offset,
+                len,
+                fill,
+            },
+            25..35 => Op::Write {
+                slot: APPEND,
+                offset: 0,
+                len: len.min(200),
+                fill,
+            },
+            35..43 => Op::Truncate {
+                slot: READ_WRITE,
+                size: self.rng.below(size_max),
+            },
             43..46 => {
-                let what = if self.rng.percent(50) { Fallocate::PunchHole } else { Fallocate::ZeroRange };
-                Op::Fallocate { slot: READ_WRITE, what, offset, len: u64::from(len) }
+                let what = if self.rng.percent(50) {
+                    Fallocate::PunchHole
+                } else {
+                    Fallocate::ZeroRange
+                };
+                Op::Fallocate {
+                    slot: READ_WRITE,
+                    what,
+                    offset,
+                    len: u64::from(len),
+                }
             }
-            46..66 => Op::Read { slot: READ_WRITE, offset: 0, len: all },
-            66..82 => Op::Read { slot: READ_ONLY, offset: 0, len: all },
-            82..95 => Op::Fstat { slot: self.rng.below(3) as u8 },
+            46..66 => Op::Read {
+                slot: READ_WRITE,
+                offset: 0,
+                len: all,
+            },
+            66..82 => Op::Read {
+                slot: READ_ONLY,
+                offset: 0,
+                len: all,
+            },
+            82..95 => Op::Fstat {
+                slot: self.rng.below(3) as u8,
+            },
             _ => Op::Fsync { slot: READ_WRITE },
         }
     }
@@ -183,11 +232,26 @@ impl Client {
         match self.rng.below(100) {
             0..18 => {
                 let exclusive = self.rng.percent(70);
-                Op::Open { slot: BRIEF, path, how: OpenHow { write: true, create: true, exclusive, ..OpenHow::default() } }
+                Op::Open {
+                    slot: BRIEF,
+                    path,
+                    how: OpenHow {
+                        write: true,
+                        create: true,
+                        exclusive,
+                        ..OpenHow::default()
+                    },
+                }
             }
             18..24 => Op::Mkdir { path, mode: 0o755 },
-            24..28 => Op::Symlink { target: format!("{}-{}", self.number, self.made), path },
-            28..38 => Op::Link { from: path, to: other },
+            24..28 => Op::Symlink {
+                target: format!("{}-{}", self.number, self.made),
+                path,
+            },
+            28..38 => Op::Link {
+                from: path,
+                to: other,
+            },
             38..50 => Op::Unlink { path },
             50..54 => Op::Rmdir { path },
             54..72 => {
@@ -196,21 +260,36 @@ impl Client {
                     2 => RenameFlag::Whiteout,
                     _ => RenameFlag::Replace,
                 };
-                Op::Rename { from: path, to: other, flag }
+                Op::Rename {
+                    from: path,
+                    to: other,
+                    flag,
+                }
             }
             72..90 => Op::Stat { path },
             90..93 => Op::Readlink { path },
-            93..98 => Op::Readdir { path: dir.to_owned() },
-            _ => Op::FsyncDir { path: dir.to_owned() },
+            93..98 => Op::Readdir {
+                path: dir.to_owned(),
+            },
+            _ => Op::FsyncDir {
+                path: dir.to_owned(),
+            },
         }
     }
 }
 
 impl History {
-    /// Creates a history for the object in a directory. The directory must exist, be empty, and have no other users.
+    /// Creates a history for the object in a directory. The directory must exist, be empty, and
+    /// have no other users.
     #[must_use]
     pub fn new(object: Object, dir: &str) -> Self {
-        History { object, dir: dir.to_owned(), ticks: AtomicU64::new(1), records: Mutex::default(), losses: Mutex::default() }
+        History {
+            object,
+            dir: dir.to_owned(),
+            ticks: AtomicU64::new(1),
+            records: Mutex::default(),
+            losses: Mutex::default(),
+        }
     }
 
     fn tick(&self) -> u64 {
@@ -222,12 +301,33 @@ impl History {
     }
 
     fn opens(&self) -> [Op; 3] {
-        let open = |slot, how| Op::Open { slot, path: self.file(), how };
-        let how = OpenHow { read: true, write: true, ..OpenHow::default() };
+        let open = |slot, how| Op::Open {
+            slot,
+            path: self.file(),
+            how,
+        };
+        let how = OpenHow {
+            read: true,
+            write: true,
+            ..OpenHow::default()
+        };
         [
             open(READ_WRITE, how),
-            open(APPEND, OpenHow { append: true, read: false, ..how }),
-            open(READ_ONLY, OpenHow { read: true, ..OpenHow::default() }),
+            open(
+                APPEND,
+                OpenHow {
+                    append: true,
+                    read: false,
+                    ..how
+                },
+            ),
+            open(
+                READ_ONLY,
+                OpenHow {
+                    read: true,
+                    ..OpenHow::default()
+                },
+            ),
         ]
     }
 
@@ -239,8 +339,21 @@ impl History {
         if self.object == Object::Names {
             return Ok(());
         }
-        let how = OpenHow { write: true, create: true, ..OpenHow::default() };
-        driver.run(0, &Op::Open { slot: BRIEF, path: self.file(), how }).await?;
+        let how = OpenHow {
+            write: true,
+            create: true,
+            ..OpenHow::default()
+        };
+        driver
+            .run(
+                0,
+                &Op::Open {
+                    slot: BRIEF,
+                    path: self.file(),
+                    how,
+                },
+            )
+            .await?;
         driver.run(0, &Op::Fsync { slot: BRIEF }).await?;
         driver.run(0, &Op::Close { slot: BRIEF }).await?;
         Ok(())
@@ -265,13 +378,29 @@ impl History {
         self.call(client, driver, op).await;
     }
 
-    /// Lets a client read the whole object. When the others have finished, this records the state that they left.
+    /// Lets a client read the whole object. When the others have finished, this records the state
+    /// that they left.
     pub async fn look(&self, client: &mut Client, driver: &mut impl Driver) {
-        let mut ops: Vec<Op> = NAMES.iter().map(|n| Op::Stat { path: format!("{}/{n}", self.dir) }).collect();
-        ops.push(Op::Readdir { path: self.dir.clone() });
+        let mut ops: Vec<Op> = NAMES
+            .iter()
+            .map(|n| Op::Stat {
+                path: format!("{}/{n}", self.dir),
+            })
+            .collect();
+        ops.push(Op::Readdir {
+            path: self.dir.clone(),
+        });
         if self.object != Object::Names {
-            let read = |slot| Op::Read { slot, offset: 0, len: 60_000 };
-            ops = vec![Op::Fstat { slot: READ_ONLY }, read(READ_WRITE), read(READ_ONLY)];
+            let read = |slot| Op::Read {
+                slot,
+                offset: 0,
+                len: 60_000,
+            };
+            ops = vec![
+                Op::Fstat { slot: READ_ONLY },
+                read(READ_WRITE),
+                read(READ_ONLY),
+            ];
         }
         for op in ops {
             self.call(client, driver, op).await;
@@ -282,7 +411,14 @@ impl History {
         let at = {
             let mut records = self.records.lock();
             let (client, node) = (client.number, client.node);
-            records.push(Record { client, node, op: op.clone(), begun: self.tick(), ended: None, outcome: None });
+            records.push(Record {
+                client,
+                node,
+                op: op.clone(),
+                begun: self.tick(),
+                ended: None,
+                outcome: None,
+            });
             records.len() - 1
         };
         let mut outcome = driver.run(0, &op).await;
@@ -298,23 +434,34 @@ impl History {
         (records[at].ended, records[at].outcome) = (Some(ended), Some(outcome));
     }
 
-    /// The clients of a node have died. Their running calls have taken effect by now, or never will.
+    /// The clients of a node have died. Their running calls have taken effect by now, or never
+    /// will.
     pub fn died(&self, node: usize) {
         let now = self.tick();
         let mut records = self.records.lock();
-        records.iter_mut().filter(|r| r.node == node && r.ended.is_none()).for_each(|r| r.ended = Some(now));
+        records
+            .iter_mut()
+            .filter(|r| r.node == node && r.ended.is_none())
+            .for_each(|r| r.ended = Some(now));
     }
 
     /// From now on until [`History::recovered`], a node may lose changes that are not durable.
     pub fn loss(&self, node: usize) {
         let begun = self.tick();
-        self.losses.lock().push(Loss { node, begun, ended: u64::MAX });
+        self.losses.lock().push(Loss {
+            node,
+            begun,
+            ended: u64::MAX,
+        });
     }
 
     /// All losses so far have happened.
     pub fn recovered(&self) {
         let now = self.tick();
-        self.losses.lock().iter_mut().for_each(|l| l.ended = l.ended.min(now));
+        self.losses
+            .lock()
+            .iter_mut()
+            .for_each(|l| l.ended = l.ended.min(now));
     }
 
     /// Searches for an order that explains all calls.
@@ -326,12 +473,19 @@ impl History {
         let losses = self.losses.lock().clone();
         let overlapping = |r: &&Record| {
             let within = |at: u64, o: &Record| o.begun < at && o.ended.is_none_or(|e| at < e);
-            r.ended.is_some_and(|at| records.iter().any(|o| o.client != r.client && within(at, o)))
+            r.ended.is_some_and(|at| {
+                records
+                    .iter()
+                    .any(|o| o.client != r.client && within(at, o))
+            })
         };
         let mut decided = Decided {
             calls: records.len(),
             overlapping: records.iter().filter(overlapping).count(),
-            stale: records.iter().filter(|r| r.outcome == Some(Err(errno::ESTALE))).count(),
+            stale: records
+                .iter()
+                .filter(|r| r.outcome == Some(Err(errno::ESTALE)))
+                .count(),
             ..Decided::default()
         };
         self.plausible(&records, &losses)?;
@@ -346,7 +500,9 @@ impl History {
     /// Finds results that are wrong in any order.
     fn plausible(&self, records: &[Record], losses: &[Loss]) -> Result<(), String> {
         for record in records {
-            let excused = losses.iter().any(|l| l.node == record.node && record.ended.is_none_or(|e| l.begun < e));
+            let excused = losses
+                .iter()
+                .any(|l| l.node == record.node && record.ended.is_none_or(|e| l.begun < e));
             let wrong = match record.outcome {
                 Some(Err(errno::EIO)) => !excused,
                 Some(Err(errno::ESTALE)) => !excused && !record.op.has_path(),
@@ -355,10 +511,19 @@ impl History {
             if wrong {
                 return Err(format!("an error without a cause: {}", line(record)));
             }
-            if let (Op::Readdir { .. }, Some(Ok(Reply::Names(names)))) = (&record.op, &record.outcome) {
-                let known: BTreeSet<&str> = names.iter().map(|(n, _)| n.as_str()).filter(|n| NAMES.contains(n)).collect();
+            if let (Op::Readdir { .. }, Some(Ok(Reply::Names(names)))) =
+                (&record.op, &record.outcome)
+            {
+                let known: BTreeSet<&str> = names
+                    .iter()
+                    .map(|(n, _)| n.as_str())
+                    .filter(|n| NAMES.contains(n))
+                    .collect();
                 if known.len() != names.len() {
-                    return Err(format!("duplicate names, or names that no client created: {}", line(record)));
+                    return Err(format!(
+                        "duplicate names, or names that no client created: {}",
+                        line(record)
+                    ));
                 }
             }
         }
@@ -370,37 +535,91 @@ impl History {
         let mut oracle = Oracle::new();
         let mut path = String::new();
         for name in self.dir.split('/') {
-            path = if path.is_empty() { name.to_owned() } else { format!("{path}/{name}") };
-            let _ = oracle.run(0, &Op::Mkdir { path: path.clone(), mode: 0o755 });
+            path = if path.is_empty() {
+                name.to_owned()
+            } else {
+                format!("{path}/{name}")
+            };
+            let _ = oracle.run(
+                0,
+                &Op::Mkdir {
+                    path: path.clone(),
+                    mode: 0o755,
+                },
+            );
         }
         if self.object != Object::Names {
-            let _ = oracle.run(0, &Op::Mknod { path: self.file(), fifo: false, mode: 0o644 });
-            clients.iter().for_each(|client| self.opens().iter().for_each(|op| drop(oracle.run(*client, op))));
+            let _ = oracle.run(
+                0,
+                &Op::Mknod {
+                    path: self.file(),
+                    fifo: false,
+                    mode: 0o644,
+                },
+            );
+            clients.iter().for_each(|client| {
+                self.opens()
+                    .iter()
+                    .for_each(|op| drop(oracle.run(*client, op)))
+            });
         }
-        let start = State { oracle, bound: BTreeMap::new(), held: BTreeMap::new(), past: Vec::new(), by: None };
-        let mut calls: Vec<Call<Act>> = records.iter().enumerate().flat_map(|(at, r)| calls(at, r, records)).collect();
+        let start = State {
+            oracle,
+            bound: BTreeMap::new(),
+            held: BTreeMap::new(),
+            past: Vec::new(),
+            by: None,
+        };
+        let mut calls: Vec<Call<Act>> = records
+            .iter()
+            .enumerate()
+            .flat_map(|(at, r)| calls(at, r, records))
+            .collect();
         calls.extend(losses.iter().map(|l| {
-            let ways = vec![vec![Act { client: 0, node: l.node, what: What::Loss }]];
-            Call { begun: l.begun, ended: l.ended, must: false, ways }
+            let ways = vec![vec![Act {
+                client: 0,
+                node: l.node,
+                what: What::Loss,
+            }]];
+            Call {
+                begun: l.begun,
+                ended: l.ended,
+                must: false,
+                ways,
+            }
         }));
-        check(&Posix { losing: !losses.is_empty() }, start, &calls, CONFIGURATIONS_MAX)
+        check(
+            &Posix {
+                losing: !losses.is_empty(),
+            },
+            start,
+            &calls,
+            CONFIGURATIONS_MAX,
+        )
     }
 
-    /// Returns the shortest history with the same fault. Removes reads and failed calls as long as the rest is still wrong.
-    /// Calls that changed something must stay, because a correct history could be wrong without them.
+    /// Returns the shortest history with the same fault. Removes reads and failed calls as long as
+    /// the rest is still wrong. Calls that changed something must stay, because a correct history
+    /// could be wrong without them.
     fn explain(&self, records: Vec<Record>, losses: &[Loss]) -> String {
-        let is_wrong = |records: &[Record]| matches!(self.search(records, losses), Verdict::Wrong { .. });
+        let is_wrong =
+            |records: &[Record]| matches!(self.search(records, losses), Verdict::Wrong { .. });
         // Remove all calls that started after the fault became visible.
         let mut ends: Vec<u64> = records.iter().filter_map(|r| r.ended).collect();
         ends.sort_unstable();
         let until = |end: u64| -> Vec<Record> {
             let mut part: Vec<Record> = records.iter().filter(|r| r.begun < end).cloned().collect();
-            part.iter_mut().filter(|r| r.ended.is_none_or(|e| e > end)).for_each(|r| (r.ended, r.outcome) = (None, None));
+            part.iter_mut()
+                .filter(|r| r.ended.is_none_or(|e| e > end))
+                .for_each(|r| (r.ended, r.outcome) = (None, None));
             part
         };
         let first = ends.partition_point(|end| !is_wrong(&until(*end)));
-        let prefix = ends.get(first).map_or_else(|| records.clone(), |end| until(*end));
-        let (looks, changes): (Vec<Record>, Vec<Record>) = prefix.into_iter().partition(|r| !changes(r));
+        let prefix = ends
+            .get(first)
+            .map_or_else(|| records.clone(), |end| until(*end));
+        let (looks, changes): (Vec<Record>, Vec<Record>) =
+            prefix.into_iter().partition(|r| !changes(r));
         let whole = |looks: &[Record]| -> Vec<Record> {
             let mut all: Vec<Record> = looks.iter().chain(&changes).cloned().collect();
             all.sort_by_key(|r| r.begun);
@@ -408,31 +627,51 @@ impl History {
         };
         let looks = crate::generate::shrink(looks, 300, |looks| is_wrong(&whole(looks)));
         let short = whole(&looks);
-        let mut text = format!("no order explains this ({:?} in {}):\n", self.object, self.dir);
+        let mut text = format!(
+            "no order explains this ({:?} in {}):\n",
+            self.object, self.dir
+        );
         for record in &short {
             let _ = writeln!(text, "  {}", line(record));
             if let Some(Ok(Reply::Bytes(bytes))) = &record.outcome {
                 let _ = writeln!(text, "          made of {}", made_of(bytes, &records));
             }
         }
-        losses.iter().for_each(|l| _ = writeln!(text, "  n{} may lose something from {} to {}", l.node + 1, l.begun, l.ended));
+        losses.iter().for_each(|l| {
+            _ = writeln!(
+                text,
+                "  n{} may lose something from {} to {}",
+                l.node + 1,
+                l.begun,
+                l.ended
+            )
+        });
         if let Verdict::Wrong { stuck, .. } = self.search(&short, losses) {
             let fits: BTreeSet<u64> = {
                 let calls: Vec<(u64, u64)> = short
                     .iter()
                     .enumerate()
-                    .flat_map(|(at, r)| calls(at, r, &short).into_iter().map(|c| (c.begun, c.ended)))
+                    .flat_map(|(at, r)| {
+                        calls(at, r, &short).into_iter().map(|c| (c.begun, c.ended))
+                    })
                     .collect();
-                stuck.iter().filter_map(|c| calls.get(*c)).map(|c| c.0).collect()
+                stuck
+                    .iter()
+                    .filter_map(|c| calls.get(*c))
+                    .map(|c| c.0)
+                    .collect()
             };
-            let _ = writeln!(text, "in the longest attempt none of those that began at {fits:?} fits");
+            let _ = writeln!(
+                text,
+                "in the longest attempt none of those that began at {fits:?} fits"
+            );
         }
         text
     }
 }
 
-/// Finds the writes that the bytes of a read come from. Returns ranges with the number in each write's `fill`, or 0 for
-/// zeros.
+/// Finds the writes that the bytes of a read come from. Returns ranges with the number in each
+/// write's `fill`, or 0 for zeros.
 fn made_of(bytes: &[u8], records: &[Record]) -> String {
     /// This many equal bytes identify a write.
     const TELLING: usize = 8;
@@ -447,13 +686,22 @@ fn made_of(bytes: &[u8], records: &[Record]) -> String {
     let (mut at, mut text) = (0, String::new());
     while at < bytes.len() {
         let rest = &bytes[at..];
-        let zeros = (rest.iter().take_while(|byte| **byte == 0).count(), "zeros".to_owned());
+        let zeros = (
+            rest.iter().take_while(|byte| **byte == 0).count(),
+            "zeros".to_owned(),
+        );
         let runs = fills.iter().map(|(fill, from)| {
-            let run = (0..from.len()).map(|start| equal(rest, &from[start..])).max();
+            let run = (0..from.len())
+                .map(|start| equal(rest, &from[start..]))
+                .max();
             (run.unwrap_or(0), fill.to_string())
         });
         let (run, what) = runs.chain([zeros]).max().unwrap_or_default();
-        let (run, what) = if run < TELLING.min(rest.len()) { (1, "?".to_owned()) } else { (run, what) };
+        let (run, what) = if run < TELLING.min(rest.len()) {
+            (1, "?".to_owned())
+        } else {
+            (run, what)
+        };
         let _ = write!(text, "{at}..{} {what}, ", at + run);
         at += run;
     }
@@ -462,17 +710,32 @@ fn made_of(bytes: &[u8], records: &[Record]) -> String {
 
 fn line(r: &Record) -> String {
     let ended = r.ended.map_or("…".to_owned(), |e| e.to_string());
-    let outcome = r.outcome.as_ref().map_or("never known".to_owned(), |o| format!("{o:?}"));
-    format!("{:5}-{ended:5} n{} client {}: {:?} -> {outcome}", r.begun, r.node + 1, r.client, r.op)
+    let outcome = r
+        .outcome
+        .as_ref()
+        .map_or("never known".to_owned(), |o| format!("{o:?}"));
+    format!(
+        "{:5}-{ended:5} n{} client {}: {:?} -> {outcome}",
+        r.begun,
+        r.node + 1,
+        r.client,
+        r.op
+    )
 }
 
 /// Whether a call may have changed something.
 fn changes(r: &Record) -> bool {
     let looks = matches!(
         r.op,
-        Op::Read { .. } | Op::Fstat { .. } | Op::Stat { .. } | Op::Readlink { .. } | Op::Readdir { .. } | Op::FsyncDir { .. }
+        Op::Read { .. }
+            | Op::Fstat { .. }
+            | Op::Stat { .. }
+            | Op::Readlink { .. }
+            | Op::Readdir { .. }
+            | Op::FsyncDir { .. }
     );
-    !looks && !matches!(r.outcome, Some(Err(error)) if error != errno::EIO && error != errno::ESTALE)
+    !looks
+        && !matches!(r.outcome, Some(Err(error)) if error != errno::EIO && error != errno::ESTALE)
 }
 
 /// Whether a call that can extend the file was running on the same node at the same time.
@@ -484,19 +747,34 @@ fn is_beside_write(r: &Record, records: &[Record]) -> bool {
 /// The number of bytes that were appended on the same node at the same time.
 fn appended_beside(r: &Record, records: &[Record]) -> u64 {
     let appended = |o: &Record| match o.op {
-        Op::Write { slot: APPEND, len, .. } => u64::from(len),
+        Op::Write {
+            slot: APPEND, len, ..
+        } => u64::from(len),
         _ => 0,
     };
-    records.iter().filter(|o| is_beside(o, r)).map(appended).sum()
+    records
+        .iter()
+        .filter(|o| is_beside(o, r))
+        .map(appended)
+        .sum()
 }
 
 /// The ranges that the kernel of the same node may have zeroed in its pages at the same time.
 fn zeros_beside(r: &Record, records: &[Record]) -> Vec<Range<u64>> {
     let made = |o: &Record| match o.op {
-        Op::Fallocate { what: Fallocate::PunchHole | Fallocate::ZeroRange, offset, len, .. } => Some(offset..offset + len),
+        Op::Fallocate {
+            what: Fallocate::PunchHole | Fallocate::ZeroRange,
+            offset,
+            len,
+            ..
+        } => Some(offset..offset + len),
         _ => None,
     };
-    records.iter().filter(|o| is_beside(o, r)).filter_map(made).collect()
+    records
+        .iter()
+        .filter(|o| is_beside(o, r))
+        .filter_map(made)
+        .collect()
 }
 
 /// Whether both calls were running on one node at the same time.
@@ -523,7 +801,8 @@ enum What {
         exclusive: bool,
         outcome: Option<Outcome>,
     },
-    /// Looks up a path and remembers the inode. If `dir` is set, it says whether the inode must be a directory.
+    /// Looks up a path and remembers the inode. If `dir` is set, it says whether the inode must be
+    /// a directory.
     Find {
         path: String,
         key: usize,
@@ -565,7 +844,8 @@ enum What {
         slot: u8,
         len: u64,
     },
-    /// The bytes of one page, with zeros beyond the end of the file. In the ranges `zeros`, they can also be zero.
+    /// The bytes of one page, with zeros beyond the end of the file. In the ranges `zeros`, they
+    /// can also be zero.
     Page {
         slot: u8,
         offset: u64,
@@ -576,35 +856,78 @@ enum What {
     Loss,
 }
 
-/// Returns the acts that may explain a recorded call. A listing becomes several calls, and so does a read through the page
-/// cache.
+/// Returns the acts that may explain a recorded call. A listing becomes several calls, and so does
+/// a read through the page cache.
 fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
-    let act = |what| Act { client: r.client, node: r.node, what };
+    let act = |what| Act {
+        client: r.client,
+        node: r.node,
+        what,
+    };
     let way = |whats: Vec<What>| whats.into_iter().map(act).collect::<Vec<_>>();
-    let known = r.outcome.clone().filter(|o| !matches!(o, Err(errno::EIO | errno::ESTALE)));
+    let known = r
+        .outcome
+        .clone()
+        .filter(|o| !matches!(o, Err(errno::EIO | errno::ESTALE)));
     let (begun, ended, must) = (r.begun, r.ended.unwrap_or(u64::MAX), known.is_some());
     let run = What::Run(r.op.clone(), known.clone());
-    let find = |path: &String, dir| What::Find { path: path.clone(), key, dir };
+    let find = |path: &String, dir| What::Find {
+        path: path.clone(),
+        key,
+        dir,
+    };
     let mut ways = vec![way(vec![run.clone()])];
     match (&r.op, &known) {
         // Without a reply, a read has shown its client nothing, so there is nothing to explain.
-        (Op::Read { .. } | Op::Fstat { .. } | Op::Stat { .. } | Op::Readlink { .. } | Op::Readdir { .. }, None) => return vec![],
+        (
+            Op::Read { .. }
+            | Op::Fstat { .. }
+            | Op::Stat { .. }
+            | Op::Readlink { .. }
+            | Op::Readdir { .. },
+            None,
+        ) => return vec![],
         (Op::Fsync { .. } | Op::FsyncDir { .. }, None) => return vec![],
         (Op::Readdir { path }, Some(Ok(Reply::Names(names)))) => {
             let listed = NAMES.iter().map(|name| {
                 let kind = names.iter().find(|(n, _)| n == name).map(|(_, kind)| *kind);
-                let ways = vec![way(vec![What::Listed { path: format!("{path}/{name}"), kind }])];
-                Call { begun, ended, must, ways }
+                let ways = vec![way(vec![What::Listed {
+                    path: format!("{path}/{name}"),
+                    kind,
+                }])];
+                Call {
+                    begun,
+                    ended,
+                    must,
+                    ways,
+                }
             });
             return listed.collect();
         }
         (Op::Open { path, how, .. }, outcome) => {
-            ways = vec![way(vec![What::Make { path: path.clone(), exclusive: how.exclusive, outcome: outcome.clone() }])];
+            ways = vec![way(vec![What::Make {
+                path: path.clone(),
+                exclusive: how.exclusive,
+                outcome: outcome.clone(),
+            }])];
         }
         (Op::Rename { from, to, .. }, Some(Ok(_)) | None) => {
-            ways.push(way(vec![find(from, None), What::IsFound { path: to.clone(), key }]));
+            ways.push(way(vec![
+                find(from, None),
+                What::IsFound {
+                    path: to.clone(),
+                    key,
+                },
+            ]));
         }
-        (Op::Rename { from, to, flag: RenameFlag::Replace | RenameFlag::Whiteout }, Some(Err(error))) => {
+        (
+            Op::Rename {
+                from,
+                to,
+                flag: RenameFlag::Replace | RenameFlag::Whiteout,
+            },
+            Some(Err(error)),
+        ) => {
             let kinds = match *error {
                 errno::EISDIR => Some((false, true)),
                 errno::ENOTDIR => Some((true, false)),
@@ -613,30 +936,71 @@ fn calls(key: usize, r: &Record, records: &[Record]) -> Vec<Call<Act>> {
             ways.extend(kinds.map(|(a, b)| way(vec![find(from, Some(a)), find(to, Some(b))])));
         }
         (Op::Link { from, to }, outcome) => {
-            ways.push(way(vec![find(from, None), What::LinkFound { to: to.clone(), key, outcome: outcome.clone() }]));
+            ways.push(way(vec![
+                find(from, None),
+                What::LinkFound {
+                    to: to.clone(),
+                    key,
+                    outcome: outcome.clone(),
+                },
+            ]));
         }
         (Op::Stat { path }, Some(Ok(Reply::Stat(stat)))) => {
-            ways.push(way(vec![find(path, None), What::StatFound { key, stat: *stat }]));
+            ways.push(way(vec![
+                find(path, None),
+                What::StatFound { key, stat: *stat },
+            ]));
         }
-        (Op::Read { slot: slot @ READ_ONLY, offset: 0, len }, Some(Ok(Reply::Bytes(bytes)))) => {
+        (
+            Op::Read {
+                slot: slot @ READ_ONLY,
+                offset: 0,
+                len,
+            },
+            Some(Ok(Reply::Bytes(bytes))),
+        ) => {
             let (slot, wanted, len) = (*slot, u64::from(*len), bytes.len() as u64);
             let mut lengths = vec![way(vec![What::Length { slot, len, wanted }])];
             if len.is_multiple_of(PAGE as u64) || is_beside_write(r, records) {
-                let longer = What::AtLeast { slot, len: len.saturating_sub(appended_beside(r, records)) };
+                let longer = What::AtLeast {
+                    slot,
+                    len: len.saturating_sub(appended_beside(r, records)),
+                };
                 let shorter = What::AtMost { slot, len };
-                lengths.extend([way(vec![longer.clone(), shorter.clone()]), way(vec![shorter, longer])]);
+                lengths.extend([
+                    way(vec![longer.clone(), shorter.clone()]),
+                    way(vec![shorter, longer]),
+                ]);
             }
             let pages = bytes.chunks(PAGE).enumerate();
             let zeros = zeros_beside(r, records);
             let pages = pages.map(|(n, page)| {
                 let (offset, bytes, zeros) = ((n * PAGE) as u64, page.to_vec(), zeros.clone());
-                vec![way(vec![What::Page { slot, offset, bytes, zeros }])]
+                vec![way(vec![What::Page {
+                    slot,
+                    offset,
+                    bytes,
+                    zeros,
+                }])]
             });
-            return std::iter::once(lengths).chain(pages).map(|ways| Call { begun, ended, must, ways }).collect();
+            return std::iter::once(lengths)
+                .chain(pages)
+                .map(|ways| Call {
+                    begun,
+                    ended,
+                    must,
+                    ways,
+                })
+                .collect();
         }
         _ => {}
     }
-    vec![Call { begun, ended, must, ways }]
+    vec![Call {
+        begun,
+        ended,
+        must,
+        ways,
+    }]
 }
 
 /// The oracle, with additional state of the search.
@@ -662,7 +1026,10 @@ impl Past {
     fn new(oracle: Oracle) -> Past {
         let mut gathered = Gathered::default();
         oracle.fingerprint(&mut gathered);
-        Past { digest: gathered.digest(), oracle }
+        Past {
+            digest: gathered.digest(),
+            oracle,
+        }
     }
 }
 
@@ -708,52 +1075,94 @@ impl Posix {
                     (right, Some(got)) => right == got,
                 }
             }
-            What::Make { path, exclusive, outcome } => {
-                let found = state.oracle.find(path).ok().and_then(|ino| state.oracle.attributes(ino));
+            What::Make {
+                path,
+                exclusive,
+                outcome,
+            } => {
+                let found = state
+                    .oracle
+                    .find(path)
+                    .ok()
+                    .and_then(|ino| state.oracle.attributes(ino));
                 let right = match found.map(|f| f.kind) {
                     Some(_) if *exclusive => Err(errno::EEXIST),
                     Some(FileKind::File) => Ok(Reply::Done),
                     Some(FileKind::Dir) => Err(errno::EISDIR),
                     Some(FileKind::Symlink) => Err(errno::ELOOP),
                     Some(_) => Err(errno::ENXIO),
-                    None => state.oracle.run(act.client, &Op::Mknod { path: path.clone(), fifo: false, mode: 0o644 }),
+                    None => state.oracle.run(
+                        act.client,
+                        &Op::Mknod {
+                            path: path.clone(),
+                            fifo: false,
+                            mode: 0o644,
+                        },
+                    ),
                 };
                 match (right, outcome) {
                     (_, None) => true,
-                    (Ok(_), Some(Ok(Reply::Stat(got)))) => state.oracle.find(path).is_ok_and(|ino| state.bind(ino, got.ino)),
-                    (right, Some(got)) => right.is_ok() == got.is_ok() && right.err() == got.as_ref().err().copied(),
+                    (Ok(_), Some(Ok(Reply::Stat(got)))) => state
+                        .oracle
+                        .find(path)
+                        .is_ok_and(|ino| state.bind(ino, got.ino)),
+                    (right, Some(got)) => {
+                        right.is_ok() == got.is_ok() && right.err() == got.as_ref().err().copied()
+                    }
                 }
             }
             What::Find { path, key, dir } => {
-                let Ok(ino) = state.oracle.find(path) else { return false };
-                let is_dir = state.oracle.attributes(ino).is_some_and(|a| a.kind == FileKind::Dir);
+                let Ok(ino) = state.oracle.find(path) else {
+                    return false;
+                };
+                let is_dir = state
+                    .oracle
+                    .attributes(ino)
+                    .is_some_and(|a| a.kind == FileKind::Dir);
                 state.held.insert(*key, (ino, is_dir));
                 dir.is_none_or(|wanted| wanted == is_dir)
             }
             What::IsFound { path, key } => {
                 let held = state.held.remove(key).map(|(ino, _)| ino);
-                let has_names = |ino| state.oracle.attributes(ino).is_some_and(|a| a.kind != FileKind::Dir && a.nlink > 1);
+                let has_names = |ino| {
+                    state
+                        .oracle
+                        .attributes(ino)
+                        .is_some_and(|a| a.kind != FileKind::Dir && a.nlink > 1)
+                };
                 held.is_some_and(|ino| state.oracle.find(path) == Ok(ino) && has_names(ino))
             }
             What::LinkFound { to, key, outcome } => {
-                let Some((ino, is_dir)) = state.held.remove(key) else { return false };
+                let Some((ino, is_dir)) = state.held.remove(key) else {
+                    return false;
+                };
                 let right = match state.oracle.link_found(ino, to) {
-                    // The kernel checks first whether it is a directory, even if it has disappeared since.
+                    // The kernel checks first whether it is a directory, even if it has disappeared
+                    // since.
                     Err(errno::ENOENT) if is_dir => Err(errno::EPERM),
                     right => right,
                 };
                 outcome.as_ref().is_none_or(|got| *got == right)
             }
             What::StatFound { key, stat } => {
-                let Some((ino, _)) = state.held.remove(key) else { return false };
+                let Some((ino, _)) = state.held.remove(key) else {
+                    return false;
+                };
                 match state.oracle.attributes(ino) {
                     Some(right) => state.is(&right, stat),
                     // The inode has lost its last name since the lookup.
-                    None => stat.nlink == 0 && state.bound.get(&ino).is_none_or(|real| *real == stat.ino),
+                    None => {
+                        stat.nlink == 0
+                            && state.bound.get(&ino).is_none_or(|real| *real == stat.ino)
+                    }
                 }
             }
             What::Listed { path, kind } => {
-                let there = state.oracle.find(path).ok().and_then(|ino| state.oracle.attributes(ino));
+                let there = state
+                    .oracle
+                    .find(path)
+                    .ok()
+                    .and_then(|ino| state.oracle.attributes(ino));
                 there.map(|t| t.kind) == *kind
             }
             What::Length { slot, len, wanted } => {
@@ -768,9 +1177,20 @@ impl Posix {
                 let right = state.oracle.run(act.client, &Op::Fstat { slot: *slot });
                 matches!(right, Ok(Reply::Stat(stat)) if stat.size <= *len)
             }
-            What::Page { slot, offset, bytes, zeros } => {
-                let read = Op::Read { slot: *slot, offset: *offset, len: bytes.len() as u32 };
-                let Ok(Reply::Bytes(mut right)) = state.oracle.run(act.client, &read) else { return false };
+            What::Page {
+                slot,
+                offset,
+                bytes,
+                zeros,
+            } => {
+                let read = Op::Read {
+                    slot: *slot,
+                    offset: *offset,
+                    len: bytes.len() as u32,
+                };
+                let Ok(Reply::Bytes(mut right)) = state.oracle.run(act.client, &read) else {
+                    return false;
+                };
                 right.resize(bytes.len(), 0);
                 let may_be_zero = |at: u64| zeros.iter().any(|range| range.contains(&at));
                 let mut pairs = (*offset..).zip(right.iter().zip(bytes));
@@ -794,7 +1214,10 @@ impl Spec for Posix {
                 let past = std::mem::take(&mut next.past);
                 all = std::iter::once(next.oracle.clone())
                     .chain(past.iter().rev().map(|past| past.oracle.clone()))
-                    .map(|o| State { oracle: o, ..next.clone() })
+                    .map(|o| State {
+                        oracle: o,
+                        ..next.clone()
+                    })
                     .collect();
             }
             return all;
@@ -823,8 +1246,14 @@ impl Spec for Posix {
         let numbers = state.oracle.fingerprint(hasher);
         // An inode without a name has no number here, so use the oracle's number.
         let name = |ino: &u64| numbers.get(ino).map_or((1, *ino), |n| (0, *n));
-        state.bound.iter().for_each(|(ino, real)| (name(ino), real).hash(hasher));
-        state.held.iter().for_each(|(key, (ino, is_dir))| (key, name(ino), is_dir).hash(hasher));
+        state
+            .bound
+            .iter()
+            .for_each(|(ino, real)| (name(ino), real).hash(hasher));
+        state
+            .held
+            .iter()
+            .for_each(|(key, (ino, is_dir))| (key, name(ino), is_dir).hash(hasher));
         (state.past.len(), state.by).hash(hasher);
         state.past.iter().for_each(|past| past.digest.hash(hasher));
     }

@@ -1,4 +1,5 @@
-//! Clients of `pulsar kv`, and the check that one order explains all their replies. The simulator and real clusters share them.
+//! Clients of `pulsar kv`, and the check that one order explains all their replies. The simulator
+//! and real clusters share them.
 
 use crate::linear::{self, Call, Gathered, Spec, Verdict};
 use cluster::testing::Rng;
@@ -6,7 +7,8 @@ use parking_lot::Mutex;
 use std::hash::Hash;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
-/// The clients move on to another key after this many calls. Calls with unknown outcomes make a search grow quickly.
+/// The clients move on to another key after this many calls. Calls with unknown outcomes make a
+/// search grow quickly.
 const CALLS_PER_KEY: usize = 40;
 const CONFIGURATIONS_MAX: usize = 2_000_000;
 
@@ -19,13 +21,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         Client(BufReader::new(stream))
     }
 
-    /// Sends commands, which `;` separates, and returns the last reply. That is a list of values with spaces between them. `None`
-    /// if the connection has ended.
+    /// Sends commands, which `;` separates, and returns the last reply. That is a list of values
+    /// with spaces between them. `None` if the connection has ended.
     pub async fn ask(&mut self, commands: &str) -> Option<String> {
         let mut bytes = String::new();
-        for words in commands.split(';').map(|command| Vec::from_iter(command.split(' '))) {
+        for words in commands
+            .split(';')
+            .map(|command| Vec::from_iter(command.split(' ')))
+        {
             bytes += &format!("*{}\r\n", words.len());
-            words.iter().for_each(|word| bytes += &format!("${}\r\n{word}\r\n", word.len()));
+            words
+                .iter()
+                .for_each(|word| bytes += &format!("${}\r\n{word}\r\n", word.len()));
         }
         self.0.write_all(bytes.as_bytes()).await.ok()?;
         let mut last = None;
@@ -86,16 +93,26 @@ impl Spec for Number {
     type Act = Seen;
 
     fn apply(&self, state: &Option<u64>, (act, reply): &Self::Act) -> Vec<Option<u64>> {
-        let (old, shown) = (state.unwrap_or(0), state.map_or("nil".into(), |value| value.to_string()));
+        let (old, shown) = (
+            state.unwrap_or(0),
+            state.map_or("nil".into(), |value| value.to_string()),
+        );
         let (next, expected) = match *act {
-            _ if reply.as_ref().is_some_and(|reply| reply.starts_with("OOM")) => return vec![*state],
+            _ if reply.as_ref().is_some_and(|reply| reply.starts_with("OOM")) => {
+                return vec![*state];
+            }
             Act::Get => (*state, shown),
             Act::Add(step) => (Some(old + step), (old + step).to_string()),
             Act::AddTwice => (Some(old + 2), format!("{} {}", old + 1, old + 2)),
             Act::SetNew(value) => (state.or(Some(value)), u8::from(state.is_none()).to_string()),
             Act::Take => (None, shown),
         };
-        Vec::from_iter(reply.as_ref().is_none_or(|reply| *reply == expected).then_some(next))
+        Vec::from_iter(
+            reply
+                .as_ref()
+                .is_none_or(|reply| *reply == expected)
+                .then_some(next),
+        )
     }
 
     fn fingerprint(&self, state: &Option<u64>, hasher: &mut Gathered) {
@@ -119,7 +136,11 @@ pub struct History(Mutex<Record>);
 
 impl History {
     /// Makes a random call. Returns false if the connection has ended.
-    pub async fn call(&self, client: &mut Client<impl AsyncRead + AsyncWrite + Unpin>, rng: &mut Rng) -> bool {
+    pub async fn call(
+        &self,
+        client: &mut Client<impl AsyncRead + AsyncWrite + Unpin>,
+        rng: &mut Rng,
+    ) -> bool {
         let act = match rng.below(10) {
             0..4 => Act::Get,
             4..7 => Act::Add(1 + rng.below(1000)),
@@ -149,18 +170,34 @@ impl History {
     }
 
     /// A call counts as unknown from its start, because its client may die.
-    async fn perform(&self, client: &mut Client<impl AsyncRead + AsyncWrite + Unpin>, key: usize, act: Act) -> bool {
+    async fn perform(
+        &self,
+        client: &mut Client<impl AsyncRead + AsyncWrite + Unpin>,
+        key: usize,
+        act: Act,
+    ) -> bool {
         let place = {
             let Record { clock, keys } = &mut *self.0.lock();
             *clock += 1;
-            keys[key].push(Call { begun: *clock, ended: u64::MAX, must: false, ways: vec![vec![(act, None)]] });
+            keys[key].push(Call {
+                begun: *clock,
+                ended: u64::MAX,
+                must: false,
+                ways: vec![vec![(act, None)]],
+            });
             keys[key].len() - 1
         };
-        let Some(reply) = client.ask(&act.commands(key)).await else { return false };
+        let Some(reply) = client.ask(&act.commands(key)).await else {
+            return false;
+        };
         let Record { clock, keys } = &mut *self.0.lock();
         *clock += 1;
-        keys[key][place] =
-            Call { begun: keys[key][place].begun, ended: *clock, must: true, ways: vec![vec![(act, Some(reply))]] };
+        keys[key][place] = Call {
+            begun: keys[key][place].begun,
+            ended: *clock,
+            must: true,
+            ways: vec![vec![(act, Some(reply))]],
+        };
         true
     }
 
@@ -171,12 +208,21 @@ impl History {
     pub fn check(&self) -> Result<u64, String> {
         let keys = &self.0.lock().keys;
         for (key, calls) in keys.iter().enumerate() {
-            let calls = Vec::from_iter(calls.iter().filter(|call| call.must || !matches!(call.ways[0][0].0, Act::Get)).cloned());
+            let calls = Vec::from_iter(
+                calls
+                    .iter()
+                    .filter(|call| call.must || !matches!(call.ways[0][0].0, Act::Get))
+                    .cloned(),
+            );
             let verdict = linear::check(&Number, None, &calls, CONFIGURATIONS_MAX);
             if !matches!(verdict, Verdict::Linear { .. }) {
-                let lines =
-                    calls.iter().enumerate().map(|(at, call)| format!("\n{at}: {}..{} {:?}", call.begun, call.ended, call.ways));
-                return Err(format!("no order explains the calls on k{key}: {verdict:?}{}", lines.collect::<String>()));
+                let lines = calls.iter().enumerate().map(|(at, call)| {
+                    format!("\n{at}: {}..{} {:?}", call.begun, call.ended, call.ways)
+                });
+                return Err(format!(
+                    "no order explains the calls on k{key}: {verdict:?}{}",
+                    lines.collect::<String>()
+                ));
             }
         }
         Ok(keys.iter().flatten().filter(|call| call.must).count() as u64)

@@ -1,5 +1,6 @@
-//! Decides what is correct: the file system's semantics in memory, random operations, and the search for an order that explains
-//! concurrent calls. The simulator and the tests of real clusters share these judges.
+//! Decides what is correct: the file system's semantics in memory, random operations, and the
+//! search for an order that explains concurrent calls. The simulator and the tests of real clusters
+//! share these judges.
 
 pub mod driver;
 pub mod generate;

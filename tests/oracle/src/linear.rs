@@ -1,11 +1,13 @@
-//! Linearizability: whether one order of calls explains the results of several concurrent clients. In this order, each call
-//! takes effect at some moment between its beginning and its end.
+//! Linearizability: whether one order of calls explains the results of several concurrent clients.
+//! In this order, each call takes effect at some moment between its beginning and its end.
 //!
-//! The search is Wing and Gong's, with Lowe's memoization. A configuration consists of the calls that have happened and the
-//! resulting state, and is visited only once. The search differs from the textbook in three ways, which file systems need:
+//! The search is Wing and Gong's, with Lowe's memoization. A configuration consists of the calls
+//! that have happened and the resulting state, and is visited only once. The search differs from
+//! the textbook in three ways, which file systems need:
 //! - A call may have had *no* effect, or any possible one, if its client died or got an error.
-//! - A call may consist of *several* acts at different moments, if the kernel works that way. For example, `link` looks up
-//!   one name and then creates the other. There can be several ways to explain a call.
+//! - A call may consist of *several* acts at different moments, if the kernel works that way. For
+//!   example, `link` looks up one name and then creates the other. There can be several ways to
+//!   explain a call.
 //! - An act may lead to one of *several* states, because a crash can keep more or less.
 //!
 //! The tester of `stateright` supports none of the three, and remembers no configurations.
@@ -29,7 +31,8 @@ pub trait Spec {
     fn fingerprint(&self, state: &Self::State, hasher: &mut Gathered);
 }
 
-/// Collects the data to hash. So a state is traversed only once, and not once for each half of its digest.
+/// Collects the data to hash. So a state is traversed only once, and not once for each half of its
+/// digest.
 #[derive(Default)]
 pub struct Gathered(Vec<u8>);
 
@@ -51,7 +54,8 @@ impl Hasher for Gathered {
     }
 }
 
-/// A 128-bit hash. A collision could make a correct history look wrong, but with 128 bits that does not happen in practice.
+/// A 128-bit hash. A collision could make a correct history look wrong, but with 128 bits that does
+/// not happen in practice.
 #[must_use]
 pub fn digest(bytes: &[u8]) -> [u64; 2] {
     [1, 2].map(|seed| {
@@ -129,7 +133,12 @@ impl<S> Node<S> {
 }
 
 /// Searches for an order that explains all calls.
-pub fn check<P: Spec>(spec: &P, start: P::State, calls: &[Call<P::Act>], configurations_max: usize) -> Verdict {
+pub fn check<P: Spec>(
+    spec: &P,
+    start: P::State,
+    calls: &[Call<P::Act>],
+    configurations_max: usize,
+) -> Verdict {
     // Try the calls that ended first before the others, because that is mostly the right order.
     let mut by_end: Vec<usize> = (0..calls.len()).collect();
     by_end.sort_by_key(|call| std::cmp::Reverse(calls[*call].ended));
@@ -137,8 +146,15 @@ pub fn check<P: Spec>(spec: &P, start: P::State, calls: &[Call<P::Act>], configu
     let candidates = |node: &Node<P::State>| -> Vec<usize> {
         let unfinished = |call: &&usize| !node.is_done(**call);
         let open = by_end.iter().filter(unfinished);
-        let horizon = open.clone().filter(|c| calls[**c].must).map(|c| calls[*c].ended).min().unwrap_or(u64::MAX);
-        open.filter(|c| calls[**c].begun < horizon && node.latest < calls[**c].ended).copied().collect()
+        let horizon = open
+            .clone()
+            .filter(|c| calls[**c].must)
+            .map(|c| calls[*c].ended)
+            .min()
+            .unwrap_or(u64::MAX);
+        open.filter(|c| calls[**c].begun < horizon && node.latest < calls[**c].ended)
+            .copied()
+            .collect()
     };
     let (mut seen, mut gathered) = (HashSet::new(), Gathered::default());
     let mut work: Vec<Next<P::State>> = Vec::new();
@@ -146,12 +162,22 @@ pub fn check<P: Spec>(spec: &P, start: P::State, calls: &[Call<P::Act>], configu
         for call in candidates(node) {
             match node.under_way.iter().find(|(c, _, _)| *c == call) {
                 Some((_, way, act)) => work.push((node.clone(), call, *way, *act)),
-                None => (0..calls[call].ways.len()).rev().for_each(|way| work.push((node.clone(), call, way, 0))),
+                None => (0..calls[call].ways.len())
+                    .rev()
+                    .for_each(|way| work.push((node.clone(), call, way, 0))),
             }
         }
     };
     let words = calls.len().div_ceil(64);
-    let root = Node { state: start, done: vec![0; words], under_way: vec![], latest: 0, count: 0, last: None, parent: None };
+    let root = Node {
+        state: start,
+        done: vec![0; words],
+        under_way: vec![],
+        latest: 0,
+        count: 0,
+        last: None,
+        parent: None,
+    };
     let mut furthest = Rc::new(root);
     if required == 0 {
         return Verdict::Linear { configurations: 0 };
@@ -160,7 +186,8 @@ pub fn check<P: Spec>(spec: &P, start: P::State, calls: &[Call<P::Act>], configu
     while let Some((node, call, way, act)) = work.pop() {
         let acts = &calls[call].ways[way];
         for state in spec.apply(&node.state, &acts[act]) {
-            let (mut done, mut under_way, mut count) = (node.done.clone(), node.under_way.clone(), node.count);
+            let (mut done, mut under_way, mut count) =
+                (node.done.clone(), node.under_way.clone(), node.count);
             under_way.retain(|(c, _, _)| *c != call);
             if act + 1 == acts.len() {
                 done[call / 64] |= 1 << (call % 64);
@@ -170,7 +197,9 @@ pub fn check<P: Spec>(spec: &P, start: P::State, calls: &[Call<P::Act>], configu
                 under_way.sort_unstable();
             }
             if count == required {
-                return Verdict::Linear { configurations: seen.len() + 1 };
+                return Verdict::Linear {
+                    configurations: seen.len() + 1,
+                };
             }
             gathered.0.clear();
             (&done, &under_way).hash(&mut gathered);
@@ -182,14 +211,25 @@ pub fn check<P: Spec>(spec: &P, start: P::State, calls: &[Call<P::Act>], configu
                 return Verdict::Undecided;
             }
             let latest = node.latest.max(calls[call].begun);
-            let next = Rc::new(Node { state, done, under_way, latest, count, last: Some(call), parent: Some(node.clone()) });
+            let next = Rc::new(Node {
+                state,
+                done,
+                under_way,
+                latest,
+                count,
+                last: Some(call),
+                parent: Some(node.clone()),
+            });
             if next.count > furthest.count {
                 furthest = next.clone();
             }
             expand(&next, &mut work);
         }
     }
-    Verdict::Wrong { explained: furthest.order(), stuck: candidates(&furthest) }
+    Verdict::Wrong {
+        explained: furthest.order(),
+        stuck: candidates(&furthest),
+    }
 }
 
 #[cfg(test)]
@@ -224,7 +264,12 @@ mod tests {
     }
 
     fn call(begun: u64, ended: u64, acts: &[Act]) -> Call<Act> {
-        Call { begun, ended, must: true, ways: vec![acts.to_vec()] }
+        Call {
+            begun,
+            ended,
+            must: true,
+            ways: vec![acts.to_vec()],
+        }
     }
 
     fn linear(calls: &[Call<Act>]) -> bool {
@@ -238,36 +283,105 @@ mod tests {
     #[test]
     fn the_check_orders_only_sequential_calls() {
         use Act::{Get, Set};
-        assert!(linear(&[call(1, 4, &[Set(1)]), call(2, 3, &[Get(0)]), call(5, 6, &[Get(1)])]));
-        assert!(linear(&[call(1, 6, &[Set(1)]), call(2, 3, &[Get(0)]), call(4, 5, &[Get(1)])]));
-        assert!(!linear(&[call(1, 6, &[Set(1)]), call(2, 3, &[Get(1)]), call(4, 5, &[Get(0)])]), "went back");
-        assert!(!linear(&[call(1, 2, &[Set(1)]), call(3, 4, &[Get(0)])]), "stale");
-        assert!(!linear(&[call(1, 2, &[Get(1)]), call(3, 4, &[Set(1)])]), "from the future");
-        assert!(linear(&[call(1, 5, &[Set(1)]), call(2, 6, &[Set(2)]), call(7, 8, &[Get(1)])]));
-        assert!(!linear(&[call(1, 5, &[Set(1)]), call(2, 6, &[Set(2)]), call(7, 8, &[Get(1)]), call(9, 10, &[Get(2)])]));
+        assert!(linear(&[
+            call(1, 4, &[Set(1)]),
+            call(2, 3, &[Get(0)]),
+            call(5, 6, &[Get(1)])
+        ]));
+        assert!(linear(&[
+            call(1, 6, &[Set(1)]),
+            call(2, 3, &[Get(0)]),
+            call(4, 5, &[Get(1)])
+        ]));
+        assert!(
+            !linear(&[
+                call(1, 6, &[Set(1)]),
+                call(2, 3, &[Get(1)]),
+                call(4, 5, &[Get(0)])
+            ]),
+            "went back"
+        );
+        assert!(
+            !linear(&[call(1, 2, &[Set(1)]), call(3, 4, &[Get(0)])]),
+            "stale"
+        );
+        assert!(
+            !linear(&[call(1, 2, &[Get(1)]), call(3, 4, &[Set(1)])]),
+            "from the future"
+        );
+        assert!(linear(&[
+            call(1, 5, &[Set(1)]),
+            call(2, 6, &[Set(2)]),
+            call(7, 8, &[Get(1)])
+        ]));
+        assert!(!linear(&[
+            call(1, 5, &[Set(1)]),
+            call(2, 6, &[Set(2)]),
+            call(7, 8, &[Get(1)]),
+            call(9, 10, &[Get(2)])
+        ]));
     }
 
     #[test]
     fn an_uncertain_call_explains_both_results() {
         use Act::{Get, Set};
-        let maybe = Call { must: false, ..call(1, 4, &[Set(1)]) };
+        let maybe = Call {
+            must: false,
+            ..call(1, 4, &[Set(1)])
+        };
         assert!(linear(&[maybe.clone(), call(5, 6, &[Get(0)])]));
         assert!(linear(&[maybe.clone(), call(5, 6, &[Get(1)])]));
-        assert!(!linear(&[maybe.clone(), call(5, 6, &[Get(1)]), call(7, 8, &[Get(0)])]));
-        assert!(!linear(&[maybe.clone(), call(5, 6, &[Get(0)]), call(7, 8, &[Get(1)])]), "too late");
-        let endless = Call { ended: u64::MAX, ..maybe };
-        assert!(linear(&[endless, call(5, 6, &[Get(0)]), call(7, 8, &[Get(1)])]));
+        assert!(!linear(&[
+            maybe.clone(),
+            call(5, 6, &[Get(1)]),
+            call(7, 8, &[Get(0)])
+        ]));
+        assert!(
+            !linear(&[maybe.clone(), call(5, 6, &[Get(0)]), call(7, 8, &[Get(1)])]),
+            "too late"
+        );
+        let endless = Call {
+            ended: u64::MAX,
+            ..maybe
+        };
+        assert!(linear(&[
+            endless,
+            call(5, 6, &[Get(0)]),
+            call(7, 8, &[Get(1)])
+        ]));
     }
 
     #[test]
     fn two_step_calls_can_interleave_and_crash() {
         use Act::{Forget, Get, Set};
-        assert!(linear(&[call(1, 6, &[Get(0), Get(1)]), call(2, 3, &[Set(1)])]));
-        assert!(!linear(&[call(4, 6, &[Get(0), Get(1)]), call(2, 3, &[Set(1)])]));
-        let crash = |begun| Call { must: false, ..call(begun, begun + 1, &[Forget]) };
-        assert!(linear(&[call(1, 2, &[Set(1)]), crash(3), call(5, 6, &[Get(0)])]));
-        assert!(linear(&[call(1, 2, &[Set(1)]), crash(3), call(5, 6, &[Get(1)])]));
-        assert!(!linear(&[call(1, 2, &[Set(1)]), crash(3), call(5, 6, &[Get(1)]), call(7, 8, &[Get(0)])]));
+        assert!(linear(&[
+            call(1, 6, &[Get(0), Get(1)]),
+            call(2, 3, &[Set(1)])
+        ]));
+        assert!(!linear(&[
+            call(4, 6, &[Get(0), Get(1)]),
+            call(2, 3, &[Set(1)])
+        ]));
+        let crash = |begun| Call {
+            must: false,
+            ..call(begun, begun + 1, &[Forget])
+        };
+        assert!(linear(&[
+            call(1, 2, &[Set(1)]),
+            crash(3),
+            call(5, 6, &[Get(0)])
+        ]));
+        assert!(linear(&[
+            call(1, 2, &[Set(1)]),
+            crash(3),
+            call(5, 6, &[Get(1)])
+        ]));
+        assert!(!linear(&[
+            call(1, 2, &[Set(1)]),
+            crash(3),
+            call(5, 6, &[Get(1)]),
+            call(7, 8, &[Get(0)])
+        ]));
     }
 
     /// Runs eight clients at once, 20 times. Without memoization, the search would not finish.
@@ -276,7 +390,9 @@ mod tests {
         let mut calls = Vec::new();
         for round in 0..20u64 {
             let base = round * 100;
-            calls.extend((0..8u64).map(|n| call(base + n, base + 50 + n, &[Act::Set(n as u32 % 3)])));
+            calls.extend(
+                (0..8u64).map(|n| call(base + n, base + 50 + n, &[Act::Set(n as u32 % 3)])),
+            );
             calls.push(call(base + 90, base + 91, &[Act::Get(round as u32 % 3)]));
         }
         assert!(linear(&calls));

@@ -1,4 +1,5 @@
-//! File operations and their results as values. The oracle, and everything that is compared with it, use them.
+//! File operations and their results as values. The oracle, and everything that is compared with
+//! it, use them.
 
 use std::fmt;
 
@@ -34,7 +35,8 @@ pub enum RenameFlag {
     NoReplace,
     /// `RENAME_EXCHANGE`.
     Exchange,
-    /// `RENAME_WHITEOUT`: replaces the target, and leaves a character device 0/0 under the old name.
+    /// `RENAME_WHITEOUT`: replaces the target, and leaves a character device 0/0 under the old
+    /// name.
     Whiteout,
     /// `RENAME_WHITEOUT | RENAME_NOREPLACE`.
     WhiteoutNoReplace,
@@ -98,12 +100,14 @@ impl User {
     }
 }
 
-/// One file operation. Paths are relative to the root of the file system, without `.`, `..` or a slash at the start or end.
-/// The empty path is the root. A symbolic link at the end of a path is not followed, unless the operation says so.
+/// One file operation. Paths are relative to the root of the file system, without `.`, `..` or a
+/// slash at the start or end. The empty path is the root. A symbolic link at the end of a path is
+/// not followed, unless the operation says so.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Op {
-    /// Runs another operation as a non-root user. Only mounts support this, because the kernel checks permissions.
+    /// Runs another operation as a non-root user. Only mounts support this, because the kernel
+    /// checks permissions.
     As {
         user: User,
         op: Box<Op>,
@@ -168,8 +172,8 @@ pub enum Op {
         offset: u64,
         len: u32,
     },
-    /// `pwrite` of bytes generated from `fill` (see [`pattern`]). If the file is open for appending, the write goes to its
-    /// end.
+    /// `pwrite` of bytes generated from `fill` (see [`pattern`]). If the file is open for
+    /// appending, the write goes to its end.
     Write {
         slot: u8,
         offset: u64,
@@ -274,7 +278,11 @@ impl Op {
     /// The operation itself, without its user.
     #[must_use]
     pub fn inner(&self) -> &Op {
-        if let Op::As { op, .. } = self { op.inner() } else { self }
+        if let Op::As { op, .. } = self {
+            op.inner()
+        } else {
+            self
+        }
     }
 
     /// Whether the operation walks a path. Otherwise it only uses a descriptor.
@@ -312,7 +320,11 @@ impl Acl {
     /// The name of the extended attribute that stores the list.
     #[must_use]
     pub fn attribute(default: bool) -> &'static str {
-        if default { "system.posix_acl_default" } else { "system.posix_acl_access" }
+        if default {
+            "system.posix_acl_default"
+        } else {
+            "system.posix_acl_access"
+        }
     }
 
     /// The list in the kernel's format.
@@ -421,8 +433,9 @@ pub enum Reply {
     Attributes(Vec<String>),
     /// The offset after a seek.
     At(u64),
-    /// Only from the oracle: the offsets that a seek can return, as ranges with their first and last offset. The file system
-    /// decides where blocks begin and end. The second field says whether there may be no such offset (`ENXIO`).
+    /// Only from the oracle: the offsets that a seek can return, as ranges with their first and
+    /// last offset. The file system decides where blocks begin and end. The second field says
+    /// whether there may be no such offset (`ENXIO`).
     Places(Vec<(u64, u64)>, bool),
 }
 
@@ -431,7 +444,13 @@ impl fmt::Debug for Reply {
         match self {
             Reply::Done => write!(f, "done"),
             Reply::Bytes(b) if b.len() > 32 => {
-                write!(f, "{} bytes, fingerprint {:016x}, first {:02x?}", b.len(), hash(b), &b[..16])
+                write!(
+                    f,
+                    "{} bytes, fingerprint {:016x}, first {:02x?}",
+                    b.len(),
+                    hash(b),
+                    &b[..16]
+                )
             }
             Reply::Bytes(b) => write!(f, "bytes {b:02x?}"),
             Reply::Written(n) => write!(f, "wrote {n}"),
@@ -440,7 +459,11 @@ impl fmt::Debug for Reply {
             Reply::Target(t) => write!(f, "-> {t}"),
             Reply::Attributes(a) => write!(f, "{a:?}"),
             Reply::At(n) => write!(f, "at {n}"),
-            Reply::Places(ranges, nowhere) => write!(f, "one of {ranges:?}{}", if *nowhere { ", or nowhere" } else { "" }),
+            Reply::Places(ranges, nowhere) => write!(
+                f,
+                "one of {ranges:?}{}",
+                if *nowhere { ", or nowhere" } else { "" }
+            ),
         }
     }
 }
@@ -448,16 +471,16 @@ impl fmt::Debug for Reply {
 /// The result of an operation: a reply or an `errno`.
 pub type Outcome = Result<Reply, i32>;
 
-/// The bytes for a `fill` number, starting at an offset. Aligned words of 8 bytes are never zero, and differ with high
-/// probability between offsets and between numbers.
+/// The bytes for a `fill` number, starting at an offset. Aligned words of 8 bytes are never zero,
+/// and differ with high probability between offsets and between numbers.
 #[must_use]
 pub fn pattern(fill: u32, start: u64, len: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(len + 8);
     let mut word = start / 8;
     let skip = (start % 8) as usize;
     while out.len() < len + skip {
-        let mut z =
-            (u64::from(fill) << 32 | 0x9e37).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ word.wrapping_mul(0xff51_afd7_ed55_8ccd);
+        let mut z = (u64::from(fill) << 32 | 0x9e37).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            ^ word.wrapping_mul(0xff51_afd7_ed55_8ccd);
         z = (z ^ (z >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z ^= z >> 32;
         out.extend_from_slice(&(z | 0x0101_0101_0101_0101).to_le_bytes());
@@ -471,10 +494,13 @@ pub fn pattern(fill: u32, start: u64, len: usize) -> Vec<u8> {
 /// A fingerprint (FNV-1a).
 #[must_use]
 pub fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |h, b| {
+        (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
-/// The number of zero bytes. [`pattern`] has none. The harness is not optimised, so its loops over bytes are here.
+/// The number of zero bytes. [`pattern`] has none. The harness is not optimised, so its loops over
+/// bytes are here.
 #[must_use]
 pub fn zeros(bytes: &[u8]) -> usize {
     bytes.iter().filter(|byte| **byte == 0).count()

@@ -1,15 +1,20 @@
-//! The POSIX oracle: the semantics of the file system, in memory, for one process at a time. It alone defines what is
-//! correct. The file system over a disk in memory, the simulated cluster and real mounts are all compared with it.
+//! The POSIX oracle: the semantics of the file system, in memory, for one process at a time. It
+//! alone defines what is correct. The file system over a disk in memory, the simulated cluster and
+//! real mounts are all compared with it.
 //!
-//! Inode numbers and times are compared as relations. Inode numbers must correspond one to one. A time must change exactly
-//! when the oracle's counter of changes does, and then become later (`compare`).
+//! Inode numbers and times are compared as relations. Inode numbers must correspond one to one. A
+//! time must change exactly when the oracle's counter of changes does, and then become later
+//! (`compare`).
 //!
-//! This file has the state, paths, descriptors, and the effects of operations on inodes. The effects on names are in `names`,
-//! permissions in `rights`, and the bytes of files in `contents`.
+//! This file has the state, paths, descriptors, and the effects of operations on inodes. The
+//! effects on names are in `names`, permissions in `rights`, and the bytes of files in `contents`.
 //!
 //! Excludes: crashes (`sim` has its own checks), and free space.
 
-use crate::op::{Acl, Fallocate, FileKind, Op, OpenHow, Outcome, Reply, Special, Stat, User, XattrHow, errno::*, pattern};
+use crate::op::{
+    Acl, Fallocate, FileKind, Op, OpenHow, Outcome, Reply, Special, Stat, User, XattrHow, errno::*,
+    pattern,
+};
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
@@ -88,11 +93,14 @@ impl Node {
         }
     }
 
-    /// Sets the access list, and updates the permissions accordingly. A list without a named user adds nothing to them, so it
-    /// is not kept.
+    /// Sets the access list, and updates the permissions accordingly. A list without a named user
+    /// adds nothing to them, so it is not kept.
     fn set_access(&mut self, acl: Acl) {
         let group = acl.named.map_or(acl.group, |(_, mask)| mask);
-        self.mode = self.mode & !0o777 | u32::from(acl.owner) << 6 | u32::from(group) << 3 | u32::from(acl.other);
+        self.mode = self.mode & !0o777
+            | u32::from(acl.owner) << 6
+            | u32::from(group) << 3
+            | u32::from(acl.other);
         self.access = acl.named.is_some().then_some(acl);
     }
 
@@ -113,12 +121,13 @@ impl Node {
 pub struct Traits {
     /// Whether `/proc/sys/fs/protected_hardlinks` is set.
     pub protects_links: bool,
-    /// Whether the file system is ext4. It creates a whiteout before it checks whether the target is a directory with
-    /// entries, and then undoes that. So the failed rename changes the times of the directory. (XFS checks first, and an
-    /// error should change nothing.)
+    /// Whether the file system is ext4. It creates a whiteout before it checks whether the target
+    /// is a directory with entries, and then undoes that. So the failed rename changes the times of
+    /// the directory. (XFS checks first, and an error should change nothing.)
     pub shows_failed_whiteouts: bool,
-    /// Whether two changes can have the same time. Local file systems take their times from the kernel's tick. (In Pulsar,
-    /// each change of an inode gets a later time than the one before, whatever the clock says.)
+    /// Whether two changes can have the same time. Local file systems take their times from the
+    /// kernel's tick. (In Pulsar, each change of an inode gets a later time than the one before,
+    /// whatever the clock says.)
     pub coarse_times: bool,
 }
 
@@ -151,7 +160,14 @@ impl Oracle {
     #[must_use]
     pub fn with(traits: Traits) -> Self {
         let actor = User::default();
-        let mut oracle = Oracle { nodes: BTreeMap::new(), next: ROOT, tick: 0, slots: BTreeMap::new(), actor, traits };
+        let mut oracle = Oracle {
+            nodes: BTreeMap::new(),
+            next: ROOT,
+            tick: 0,
+            slots: BTreeMap::new(),
+            actor,
+            traits,
+        };
         let root = oracle.insert(Body::Dir(BTreeMap::new()), 0o755, ROOT);
         debug_assert_eq!(root, ROOT);
         oracle
@@ -188,7 +204,9 @@ impl Oracle {
     }
 
     fn node_mut(&mut self, ino: u64) -> &mut Node {
-        self.nodes.get_mut(&ino).expect("the oracle's inode is there")
+        self.nodes
+            .get_mut(&ino)
+            .expect("the oracle's inode is there")
     }
 
     fn dir(&self, ino: u64) -> Result<&BTreeMap<String, u64>, i32> {
@@ -253,16 +271,20 @@ impl Oracle {
         self.slots.get(&(node, slot)).copied().ok_or(EBADF)
     }
 
-    /// Whether an operation opens a file that is unsuited for the comparison. A FIFO can block, and a whiteout is no real
-    /// device. A directory that another node has removed cannot answer any requests. Generators avoid such operations.
+    /// Whether an operation opens a file that is unsuited for the comparison. A FIFO can block, and
+    /// a whiteout is no real device. A directory that another node has removed cannot answer any
+    /// requests. Generators avoid such operations.
     #[must_use]
     pub fn opens_unsuited(&self, op: &Op) -> bool {
-        let Op::Open { path, how, .. } = op.inner() else { return false };
-        self.resolve(path, false).is_ok_and(|ino| match self.node(ino).kind() {
-            FileKind::Fifo | FileKind::Other => true,
-            FileKind::Dir => !how.write && !how.create,
-            _ => false,
-        })
+        let Op::Open { path, how, .. } = op.inner() else {
+            return false;
+        };
+        self.resolve(path, false)
+            .is_ok_and(|ino| match self.node(ino).kind() {
+                FileKind::Fifo | FileKind::Other => true,
+                FileKind::Dir => !how.write && !how.create,
+                _ => false,
+            })
     }
 
     /// All paths in order, with the kind of each file.
@@ -274,9 +296,15 @@ impl Oracle {
     }
 
     fn tree_below(&self, dir: u64, prefix: &str, out: &mut Vec<(String, FileKind)>) {
-        let Body::Dir(entries) = &self.node(dir).body else { return };
+        let Body::Dir(entries) = &self.node(dir).body else {
+            return;
+        };
         for (name, ino) in entries {
-            let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}/{name}") };
+            let path = if prefix.is_empty() {
+                name.clone()
+            } else {
+                format!("{prefix}/{name}")
+            };
             out.push((path.clone(), self.node(*ino).kind()));
             self.tree_below(*ino, &path, out);
         }
@@ -284,7 +312,11 @@ impl Oracle {
 
     /// A node's process has died. Closes its descriptors.
     pub fn close_all(&mut self, node: usize) {
-        let slots: Vec<_> = self.slots.range((node, 0)..=(node, u8::MAX)).map(|(k, _)| *k).collect();
+        let slots: Vec<_> = self
+            .slots
+            .range((node, 0)..=(node, u8::MAX))
+            .map(|(k, _)| *k)
+            .collect();
         for (_, slot) in slots {
             let _ = self.close(node, slot);
         }
@@ -327,9 +359,15 @@ impl Oracle {
                 self.actor = User::default();
                 outcome
             }
-            Op::Mkdir { path, mode } => self.create(path, Body::Dir(BTreeMap::new()), *mode).map(|_| Reply::Done),
+            Op::Mkdir { path, mode } => self
+                .create(path, Body::Dir(BTreeMap::new()), *mode)
+                .map(|_| Reply::Done),
             Op::Mknod { path, fifo, mode } => {
-                let body = if *fifo { Body::Fifo } else { Body::File(Contents::default()) };
+                let body = if *fifo {
+                    Body::Fifo
+                } else {
+                    Body::File(Contents::default())
+                };
                 self.create(path, body, *mode).map(|_| Reply::Done)
             }
             Op::MknodSpecial { path, what, mode } => {
@@ -342,16 +380,21 @@ impl Oracle {
                         Err(e) => e,
                     });
                 }
-                self.create(path, Body::Whiteout, *mode).map(|_| Reply::Done)
+                self.create(path, Body::Whiteout, *mode)
+                    .map(|_| Reply::Done)
             }
-            Op::Symlink { target, path } => self.create(path, Body::Symlink(target.clone()), 0o777).map(|_| Reply::Done),
+            Op::Symlink { target, path } => self
+                .create(path, Body::Symlink(target.clone()), 0o777)
+                .map(|_| Reply::Done),
             Op::Link { from, to } => self.link(from, to),
             Op::Unlink { path } => self.unlink(path),
             Op::Rmdir { path } => self.rmdir(path),
             Op::Rename { from, to, flag } => self.rename(from, to, *flag),
             Op::Open { slot, path, how } => self.open(node, *slot, path, *how),
             Op::OpenNameless { slot, dir, mode } => self.open_nameless(node, *slot, dir, *mode),
-            Op::LinkOpen { slot, to } => self.slot(node, *slot).and_then(|(ino, _)| self.link_inode(ino, to)),
+            Op::LinkOpen { slot, to } => self
+                .slot(node, *slot)
+                .and_then(|(ino, _)| self.link_inode(ino, to)),
             Op::Close { slot } => self.close(node, *slot),
             Op::Read { slot, offset, len } => {
                 let (ino, how) = self.slot(node, *slot)?;
@@ -359,11 +402,18 @@ impl Oracle {
                     return Err(EBADF);
                 }
                 match &self.node(ino).body {
-                    Body::File(contents) => Ok(Reply::Bytes(contents.read(*offset, u64::from(*len)))),
+                    Body::File(contents) => {
+                        Ok(Reply::Bytes(contents.read(*offset, u64::from(*len))))
+                    }
                     _ => Err(EISDIR),
                 }
             }
-            Op::Write { slot, offset, len, fill } => self.write(node, *slot, *offset, *len, *fill),
+            Op::Write {
+                slot,
+                offset,
+                len,
+                fill,
+            } => self.write(node, *slot, *offset, *len, *fill),
             Op::Truncate { slot, size } => {
                 let (ino, how) = self.slot(node, *slot)?;
                 if !how.write {
@@ -398,8 +448,19 @@ impl Oracle {
                 Body::File(contents) => contents.places(*offset, *data),
                 _ => Err(EINVAL),
             },
-            Op::Copy { from, from_offset, to, to_offset, len } => self.copy(node, (*from, *from_offset), (*to, *to_offset), *len),
-            Op::Fallocate { slot, what, offset, len } => self.fallocate(node, *slot, *what, *offset, *len),
+            Op::Copy {
+                from,
+                from_offset,
+                to,
+                to_offset,
+                len,
+            } => self.copy(node, (*from, *from_offset), (*to, *to_offset), *len),
+            Op::Fallocate {
+                slot,
+                what,
+                offset,
+                len,
+            } => self.fallocate(node, *slot, *what, *offset, *len),
             Op::Fsync { slot } => self.slot(node, *slot).map(|_| Reply::Done),
             Op::Fstat { slot } => self.slot(node, *slot).map(|(ino, _)| self.stat(ino)),
             Op::Stat { path } => self.resolve(path, false).map(|ino| self.stat(ino)),
@@ -411,7 +472,11 @@ impl Oracle {
                 let dir = self.resolve(path, true)?;
                 self.dir(dir)?;
                 self.check(dir, READ)?;
-                let names = self.dir(dir)?.iter().map(|(name, ino)| (name.clone(), self.node(*ino).kind())).collect();
+                let names = self
+                    .dir(dir)?
+                    .iter()
+                    .map(|(name, ino)| (name.clone(), self.node(*ino).kind()))
+                    .collect();
                 Ok(Reply::Names(names))
             }
             Op::FsyncDir { path } => {
@@ -446,7 +511,13 @@ impl Oracle {
                 node.mtime_sets += 1;
                 Ok(Reply::Done)
             }
-            Op::SetXattr { path, name, fill, len, how } => {
+            Op::SetXattr {
+                path,
+                name,
+                fill,
+                len,
+                how,
+            } => {
                 let ino = self.attributed(path, name, true)?;
                 let known = self.node(ino).xattrs.contains_key(name);
                 match how {
@@ -454,18 +525,27 @@ impl Oracle {
                     XattrHow::Replace if !known => return Err(ENODATA),
                     _ => {}
                 }
-                self.node_mut(ino).xattrs.insert(name.clone(), pattern(*fill, 0, *len as usize));
+                self.node_mut(ino)
+                    .xattrs
+                    .insert(name.clone(), pattern(*fill, 0, *len as usize));
                 self.touch_inode(ino);
                 Ok(Reply::Done)
             }
             Op::GetXattr { path, name } => {
                 let ino = self.attributed(path, name, false)?;
-                self.node(ino).xattrs.get(name).cloned().map(Reply::Bytes).ok_or(ENODATA)
+                self.node(ino)
+                    .xattrs
+                    .get(name)
+                    .cloned()
+                    .map(Reply::Bytes)
+                    .ok_or(ENODATA)
             }
             Op::ListXattr { path } => {
                 let ino = self.resolve(path, true)?;
                 let node = self.node(ino);
-                let lists = [(node.access, false), (node.default, true)].into_iter().filter(|(acl, _)| acl.is_some());
+                let lists = [(node.access, false), (node.default, true)]
+                    .into_iter()
+                    .filter(|(acl, _)| acl.is_some());
                 let lists = lists.map(|(_, default)| Acl::attribute(default).to_owned());
                 let mut names: Vec<_> = lists.chain(node.xattrs.keys().cloned()).collect();
                 names.retain(|name| self.actor.is_root() || !name.starts_with("trusted."));
@@ -503,11 +583,14 @@ impl Oracle {
         }
     }
 
-    /// Finds an inode that can have the attribute. Only files and directories can have `user.` attributes.
+    /// Finds an inode that can have the attribute. Only files and directories can have `user.`
+    /// attributes.
     fn attributed(&self, path: &str, name: &str, write: bool) -> Result<u64, i32> {
         let ino = self.resolve(path, true)?;
         let otherwise = if write { EPERM } else { ENODATA };
-        if name.starts_with("user.") && !matches!(self.node(ino).kind(), FileKind::File | FileKind::Dir) {
+        if name.starts_with("user.")
+            && !matches!(self.node(ino).kind(), FileKind::File | FileKind::Dir)
+        {
             return Err(otherwise);
         }
         self.check_attribute(ino, name, write, otherwise)?;
@@ -556,7 +639,14 @@ impl Oracle {
                     _ => {}
                 }
                 let rights = [(how.read || !how.write, READ), (how.write, WRITE)];
-                self.check(ino, rights.into_iter().filter(|(asked, _)| *asked).map(|(_, right)| right).sum())?;
+                self.check(
+                    ino,
+                    rights
+                        .into_iter()
+                        .filter(|(asked, _)| *asked)
+                        .map(|(_, right)| right)
+                        .sum(),
+                )?;
                 if how.truncate {
                     if let Body::File(contents) = &mut self.node_mut(ino).body {
                         contents.resize(0);
@@ -579,7 +669,16 @@ impl Oracle {
         let ino = self.insert_in(dir, Body::File(Contents::default()), mode);
         let made = self.node_mut(ino);
         (made.nlink, made.nameless) = (0, true);
-        self.fill_slot(node, slot, ino, OpenHow { read: true, write: true, ..OpenHow::default() });
+        self.fill_slot(
+            node,
+            slot,
+            ino,
+            OpenHow {
+                read: true,
+                write: true,
+                ..OpenHow::default()
+            },
+        );
         Ok(Reply::Done)
     }
 
@@ -600,7 +699,9 @@ impl Oracle {
         if len == 0 {
             return Ok(Reply::Written(0));
         }
-        let Body::File(contents) = &mut self.node_mut(ino).body else { return Err(EBADF) };
+        let Body::File(contents) = &mut self.node_mut(ino).body else {
+            return Err(EBADF);
+        };
         let offset = if how.append { contents.size } else { offset };
         if offset.saturating_add(u64::from(len)) > FILE_SIZE_MAX {
             return Err(EFBIG);
@@ -617,7 +718,9 @@ impl Oracle {
         if !how.read || !to_how.write || to_how.append {
             return Err(EBADF);
         }
-        let Body::File(contents) = &self.node(source).body else { return Err(EINVAL) };
+        let Body::File(contents) = &self.node(source).body else {
+            return Err(EINVAL);
+        };
         let len = u64::from(len).min(contents.size.saturating_sub(from.1));
         if len > 0 && to.1.saturating_add(len) > FILE_SIZE_MAX {
             return Err(EFBIG);
@@ -636,13 +739,24 @@ impl Oracle {
         Ok(Reply::Written(len))
     }
 
-    fn fallocate(&mut self, node: usize, slot: u8, what: Fallocate, offset: u64, len: u64) -> Outcome {
+    fn fallocate(
+        &mut self,
+        node: usize,
+        slot: u8,
+        what: Fallocate,
+        offset: u64,
+        len: u64,
+    ) -> Outcome {
         let (ino, how) = self.slot(node, slot)?;
         if !how.write {
             return Err(EBADF);
         }
-        let Some(end) = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX) else { return Err(EFBIG) };
-        let Body::File(contents) = &mut self.node_mut(ino).body else { return Err(EBADF) };
+        let Some(end) = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX) else {
+            return Err(EFBIG);
+        };
+        let Body::File(contents) = &mut self.node_mut(ino).body else {
+            return Err(EBADF);
+        };
         match what {
             Fallocate::Allocate => contents.size = contents.size.max(end),
             Fallocate::KeepSize => {}
@@ -693,8 +807,8 @@ impl Oracle {
         self.link_inode(ino, to)
     }
 
-    /// Hashes the whole state, except for times and the oracle's inode numbers. Returns the numbers that replace these in the
-    /// hash.
+    /// Hashes the whole state, except for times and the oracle's inode numbers. Returns the numbers
+    /// that replace these in the hash.
     pub fn fingerprint(&self, hasher: &mut impl Hasher) -> BTreeMap<u64, u64> {
         let mut numbers = BTreeMap::from([(ROOT, 0)]);
         let mut order = vec![ROOT];
@@ -707,17 +821,36 @@ impl Oracle {
             })
         };
         for (slot, (ino, how)) in &self.slots {
-            (slot, number(*ino, &mut order), how.read, how.write, how.append).hash(hasher);
+            (
+                slot,
+                number(*ino, &mut order),
+                how.read,
+                how.write,
+                how.append,
+            )
+                .hash(hasher);
         }
         while let Some(ino) = order.get(at).copied() {
             at += 1;
             let node = self.node(ino);
-            (node.kind(), node.mode, node.uid, node.gid, node.nlink, &node.xattrs, node.access, node.default).hash(hasher);
+            (
+                node.kind(),
+                node.mode,
+                node.uid,
+                node.gid,
+                node.nlink,
+                &node.xattrs,
+                node.access,
+                node.default,
+            )
+                .hash(hasher);
             match &node.body {
                 Body::File(contents) => contents.hash(hasher),
                 Body::Dir(entries) => {
                     entries.len().hash(hasher);
-                    entries.iter().for_each(|(name, ino)| (name, number(*ino, &mut order)).hash(hasher));
+                    entries
+                        .iter()
+                        .for_each(|(name, ino)| (name, number(*ino, &mut order)).hash(hasher));
                 }
                 Body::Symlink(target) => target.hash(hasher),
                 Body::Fifo | Body::Whiteout => {}

@@ -1,7 +1,8 @@
-//! Cuts nodes off while they have unwritten changes and locks, and lets them return. The others use some of their files meanwhile.
+//! Cuts nodes off while they have unwritten changes and locks, and lets them return. The others use
+//! some of their files meanwhile.
 //!
-//! Each absence has one twist, which aims at one part of the rule. The run itself decides what the node must keep and what it must
-//! drop, and does not rely on the node's report.
+//! Each absence has one twist, which aims at one part of the rule. The run itself decides what the
+//! node must keep and what it must drop, and does not rely on the node's report.
 //!
 //! Excludes: the programs and their checks (`jobs`).
 
@@ -83,17 +84,34 @@ pub(super) async fn run(world: &mut World, steps: usize, faults: bool) -> Result
         return Err("the mode 'absences' needs faults and at least three nodes".into());
     }
     for step in 0..steps {
-        world.until("all copies are in sync", World::in_sync).await?;
+        world
+            .until("all copies are in sync", World::in_sync)
+            .await?;
         let (twist, label) = TWISTS[world.rng.below(TWISTS.len() as u64) as usize];
         let (first, nodes) = (world.rng.below(world.len() as u64) as usize, world.len());
-        let absent = if twist == Twist::Pair { vec![first, (first + nodes - 1) % nodes] } else { vec![first] };
+        let absent = if twist == Twist::Pair {
+            vec![first, (first + nodes - 1) % nodes]
+        } else {
+            vec![first]
+        };
         let witness = (first + 1 + world.rng.below((nodes - absent.len()) as u64) as usize) % nodes;
-        let (name, writers, holders, verdict) = (format!("r{step}"), Vec::new(), Vec::new(), Verdict::Keeps);
+        let (name, writers, holders, verdict) =
+            (format!("r{step}"), Vec::new(), Vec::new(), Verdict::Keeps);
         world.cover(label);
         tracing::info!("absence {step}: {twist:?}");
         let known = world.taps.lock().returns.len();
-        let mut round =
-            Round { world, name, twist, absent, witness, writers, holders, verdict, long_write: None, snapshot: None };
+        let mut round = Round {
+            world,
+            name,
+            twist,
+            absent,
+            witness,
+            writers,
+            holders,
+            verdict,
+            long_write: None,
+            snapshot: None,
+        };
         if let Err(what) = round.all().await {
             return Err(format!(
                 "absence {step} ({twist:?}): {what}\n{:?}\n{}",
@@ -116,7 +134,9 @@ impl Round<'_> {
             self.world.taps.lock().held = None;
         }
         // Two nodes may be the majority, or have all copies of a block.
-        if self.twist != Twist::Pair || self.world.len() >= 5 && self.world.is_spare(self.absent[0], Some(self.absent[1])) {
+        if self.twist != Twist::Pair
+            || self.world.len() >= 5 && self.world.is_spare(self.absent[0], Some(self.absent[1]))
+        {
             self.meanwhile().await?;
         }
         self.come_back().await?;
@@ -132,27 +152,54 @@ impl Round<'_> {
     }
 
     async fn sync(&self, node: usize) -> Result<(), String> {
-        within("a sync", self.world.fs(node).ok_or("the node is down")?.sync()).await?.map_err(|e| e.to_string())
+        within(
+            "a sync",
+            self.world.fs(node).ok_or("the node is down")?.sync(),
+        )
+        .await?
+        .map_err(|e| e.to_string())
     }
 
     async fn prepare(&mut self) -> Result<(), String> {
         if self.twist == Twist::Snapshot {
             // The first snapshot raises the feature level, which needs all nodes.
             let node = self.world.node(self.witness).ok_or("the witness is down")?;
-            let first = within("a snapshot", snapshots::take(node.clone(), self.world.rng.next_u64())).await??;
+            let first = within(
+                "a snapshot",
+                snapshots::take(node.clone(), self.world.rng.next_u64()),
+            )
+            .await??;
             within("a deletion", snapshots::delete(&node, [first.number])).await??;
         }
         for node in self.absent.clone() {
             for change in Change::ALL {
                 if change == Change::Overwrite || self.world.rng.percent(70) {
-                    self.writers.push(Writer::new(self.world, node, format!("{}-{node}-{change:?}", self.name), change).await?);
+                    self.writers.push(
+                        Writer::new(
+                            self.world,
+                            node,
+                            format!("{}-{node}-{change:?}", self.name),
+                            change,
+                        )
+                        .await?,
+                    );
                 }
             }
             for number in 0..self.world.rng.below(3) {
-                self.holders.push(Holder::new(self.world, node, &format!("{}-{node}-lock{number}", self.name)).await?);
+                self.holders.push(
+                    Holder::new(
+                        self.world,
+                        node,
+                        &format!("{}-{node}-lock{number}", self.name),
+                    )
+                    .await?,
+                );
             }
             Shell::new(self.world.fs(node), &format!("{}-{node}", self.name))
-                .must(Op::Mkdir { path: String::new(), mode: 0o755 })
+                .must(Op::Mkdir {
+                    path: String::new(),
+                    mode: 0o755,
+                })
                 .await?;
             self.sync(node).await?;
         }
@@ -160,7 +207,10 @@ impl Round<'_> {
     }
 
     fn shell(&self, node: usize) -> Shell {
-        Shell::new(self.world.fs(node), &format!("{}-{}", self.name, self.absent[0]))
+        Shell::new(
+            self.world.fs(node),
+            &format!("{}-{}", self.name, self.absent[0]),
+        )
     }
 
     async fn depart(&mut self) -> Result<(), String> {
@@ -174,7 +224,9 @@ impl Round<'_> {
                 tokio::spawn(async move { fs.sync().await });
                 self.pause(15).await;
                 // The groups still arrive, but their acknowledgements do not.
-                (0..self.world.len()).filter(|other| *other != node).for_each(|other| self.world.cut_one_way(other, node));
+                (0..self.world.len())
+                    .filter(|other| *other != node)
+                    .for_each(|other| self.world.cut_one_way(other, node));
                 self.pause(10).await;
             }
             Twist::LongWrite => {
@@ -182,7 +234,14 @@ impl Round<'_> {
                 shell.open("f").await?;
                 self.long_write = Some(tokio::spawn(async move {
                     let written = async {
-                        shell.must(Op::Write { slot: 0, offset: 0, len: LONG, fill: 1 }).await?;
+                        shell
+                            .must(Op::Write {
+                                slot: 0,
+                                offset: 0,
+                                len: LONG,
+                                fill: 1,
+                            })
+                            .await?;
                         shell.must(Op::Fsync { slot: 0 }).await.map(drop)
                     };
                     let written = written.await;
@@ -192,7 +251,13 @@ impl Round<'_> {
                 self.pause(20).await;
             }
             Twist::Revert => {
-                let known = self.world.stack(node).ok_or("the node is down")?.mirror().mirrors().completions(id);
+                let known = self
+                    .world
+                    .stack(node)
+                    .ok_or("the node is down")?
+                    .mirror()
+                    .mirrors()
+                    .completions(id);
                 self.world.taps.lock().memory = Some((id, known));
                 self.writers[0].write_in_the_future(self.world).await?;
                 self.weaken(Verdict::MayDropAll);
@@ -203,7 +268,8 @@ impl Round<'_> {
             self.world.isolate(node);
         }
         if self.twist == Twist::Pair {
-            // One of them may have been a member after the other's death, and may still be absent at the other's return.
+            // One of them may have been a member after the other's death, and may still be absent
+            // at the other's return.
             self.weaken(Verdict::MayDropAll);
             sleep(Duration::from_secs(3)).await;
             return Ok(());
@@ -221,9 +287,14 @@ impl Round<'_> {
             let taps = w.taps.lock();
             taps.held != Some(0) || taps.returns.len() > known
         };
-        let is_member = |w: &World| w.config().is_some_and(|config| config.up().len() == w.len());
+        let is_member = |w: &World| {
+            w.config()
+                .is_some_and(|config| config.up().len() == w.len())
+        };
         if self.twist == Twist::Again && self.world.rng.percent(50) {
-            self.world.until("the node is a member again", is_member).await?;
+            self.world
+                .until("the node is a member again", is_member)
+                .await?;
             self.pause(30).await;
             return Ok(());
         }
@@ -239,7 +310,9 @@ impl Round<'_> {
                 if writes && !self.world.has_space() {
                     self.weaken(Verdict::MayLoseSpace);
                 }
-                self.writers[at].visit(self.world, self.witness, writes).await?;
+                self.writers[at]
+                    .visit(self.world, self.witness, writes)
+                    .await?;
             }
         }
         Ok(())
@@ -264,17 +337,30 @@ impl Round<'_> {
             Twist::Restart => {
                 self.weaken(Verdict::MayDropAll);
                 self.sync(self.witness).await?;
-                let old = self.world.config().ok_or("no node is up")?.life_of(self.world.id(self.witness));
+                let old = self
+                    .world
+                    .config()
+                    .ok_or("no node is up")?
+                    .life_of(self.world.id(self.witness));
                 self.world.kill(self.witness);
                 self.world.start(self.witness).await?;
                 if self.world.rng.percent(70) {
-                    let is_back = |w: &World| w.config().is_some_and(|c| c.has_ended(old) && c.up().contains(&old.0));
+                    let is_back = |w: &World| {
+                        w.config()
+                            .is_some_and(|c| c.has_ended(old) && c.up().contains(&old.0))
+                    };
                     self.world.until("the witness is back", is_back).await?;
                 }
             }
             Twist::Snapshot => {
                 let node = self.world.node(self.witness).ok_or("the witness is down")?;
-                self.snapshot = Some(within("a snapshot", snapshots::take(node, self.world.rng.next_u64())).await??);
+                self.snapshot = Some(
+                    within(
+                        "a snapshot",
+                        snapshots::take(node, self.world.rng.next_u64()),
+                    )
+                    .await??,
+                );
                 self.weaken(Verdict::MustDropAll);
             }
             Twist::Fill => self.fill().await?,
@@ -291,7 +377,15 @@ impl Round<'_> {
         shell.open("f").await?;
         for len in [1 << 24, 1 << 18, 1 << 12] {
             loop {
-                match shell.run(&Op::Fallocate { slot: 0, what: Fallocate::Allocate, offset, len }).await? {
+                match shell
+                    .run(&Op::Fallocate {
+                        slot: 0,
+                        what: Fallocate::Allocate,
+                        offset,
+                        len,
+                    })
+                    .await?
+                {
                     Ok(_) => offset += len,
                     Err(errno::ENOSPC) => break,
                     Err(error) => return Err(format!("a reservation fails with errno {error}")),
@@ -324,7 +418,9 @@ impl Round<'_> {
                 self.world.heal();
                 self.world.isolate(self.witness);
                 // The witness may have the only current copy of a block that the return needs.
-                let has_returned = self.world.until("the node has returned", |w| w.taps.lock().returns.len() > known);
+                let has_returned = self.world.until("the node has returned", |w| {
+                    w.taps.lock().returns.len() > known
+                });
                 let _ = timeout(Duration::from_secs(20), has_returned).await;
             }
             _ => {}
@@ -344,19 +440,42 @@ impl Round<'_> {
             holder.judge(self.world, has_proof).await?;
         }
         if let Some(write) = self.long_write.take() {
-            match within("a long write", write).await?.map_err(|e| e.to_string())? {
-                Ok(()) if self.shell(self.witness).read().await? == Some(pattern(1, 0, LONG as usize)) => {}
-                Ok(()) => return Err("a long write has succeeded, but its file has other bytes".into()),
+            match within("a long write", write)
+                .await?
+                .map_err(|e| e.to_string())?
+            {
+                Ok(())
+                    if self.shell(self.witness).read().await?
+                        == Some(pattern(1, 0, LONG as usize)) => {}
+                Ok(()) => {
+                    return Err("a long write has succeeded, but its file has other bytes".into());
+                }
                 // The file may be among those that the node has dropped.
-                Err(what) if self.world.taps.lock().returns.last().is_some_and(|(_, report)| report.dropped == 0) => {
+                Err(what)
+                    if self
+                        .world
+                        .taps
+                        .lock()
+                        .returns
+                        .last()
+                        .is_some_and(|(_, report)| report.dropped == 0) =>
+                {
                     return Err(what);
                 }
                 Err(_) => {}
             }
         }
         if let Some(snapshot) = &self.snapshot {
-            let (node, fs) = self.world.node(self.witness).zip(self.world.fs(self.witness)).ok_or("the witness is down")?;
-            let view = Arc::new(snapshots::open(&fs, snapshot).await.map_err(|e| e.to_string())?);
+            let (node, fs) = self
+                .world
+                .node(self.witness)
+                .zip(self.world.fs(self.witness))
+                .ok_or("the witness is down")?;
+            let view = Arc::new(
+                snapshots::open(&fs, snapshot)
+                    .await
+                    .map_err(|e| e.to_string())?,
+            );
             for writer in &self.writers {
                 writer.judge_snapshot(view.clone()).await?;
             }
@@ -364,7 +483,9 @@ impl Round<'_> {
         }
         if self.twist == Twist::Fill {
             self.world.check_files().await?;
-            self.shell(self.witness).must(Op::Unlink { path: "f".into() }).await?;
+            self.shell(self.witness)
+                .must(Op::Unlink { path: "f".into() })
+                .await?;
         }
         for node in 0..self.world.len() {
             self.sync(node).await?;

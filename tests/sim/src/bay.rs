@@ -1,4 +1,5 @@
-//! The disks in a machine, and the administrator who adds or adopts those that its node does not serve.
+//! The disks in a machine, and the administrator who adds or adopts those that its node does not
+//! serve.
 //!
 //! Excludes: moving disks between machines (`moves`).
 
@@ -33,7 +34,9 @@ pub struct Device {
 impl Device {
     /// Formats a disk for the cluster. Its old contents are lost.
     pub(super) async fn format(disk: SimDisk, uuid: [u8; 16]) -> Result<Device, String> {
-        format_disk(&disk, CLUSTER, uuid).await.map_err(|e| format!("formatting a disk: {e}"))?;
+        format_disk(&disk, CLUSTER, uuid)
+            .await
+            .map_err(|e| format!("formatting a disk: {e}"))?;
         Ok(Device { uuid, disk })
     }
 
@@ -44,7 +47,11 @@ impl Device {
 
     /// The disk's id, while it belongs to the cluster.
     pub(super) fn id(&self, config: &Config) -> Option<DiskId> {
-        config.disks.iter().find(|(_, disk)| disk.uuid == self.uuid).map(|(id, _)| *id)
+        config
+            .disks
+            .iter()
+            .find(|(_, disk)| disk.uuid == self.uuid)
+            .map(|(id, _)| *id)
     }
 }
 
@@ -67,24 +74,40 @@ impl Bay {
 
     /// Removes the disks that `is_meant` selects.
     pub(super) fn take(&self, is_meant: impl Fn(&Device) -> bool) -> Vec<Device> {
-        self.devices.lock().extract_if(.., |device| is_meant(device)).collect()
+        self.devices
+            .lock()
+            .extract_if(.., |device| is_meant(device))
+            .collect()
     }
 }
 
 /// The mirror layer's settings on a simulated node.
 pub(super) fn options() -> MirrorOptions {
-    MirrorOptions { tag_blocks_max: 64, ..MirrorOptions::default() }
+    MirrorOptions {
+        tag_blocks_max: 64,
+        ..MirrorOptions::default()
+    }
 }
 
-/// A disk as one process sees it. A process that has died gets no further answer, and changes nothing.
+/// A disk as one process sees it. A process that has died gets no further answer, and changes
+/// nothing.
 struct Plugged {
     disk: SimDisk,
     is_alive: Arc<AtomicBool>,
 }
 
 impl Plugged {
-    fn call<'a, T: 'a>(&'a self, call: impl FnOnce() -> BoxFuture<'a, T> + Send + 'a) -> BoxFuture<'a, T> {
-        Box::pin(async move { if self.is_alive.load(Ordering::Relaxed) { call().await } else { std::future::pending().await } })
+    fn call<'a, T: 'a>(
+        &'a self,
+        call: impl FnOnce() -> BoxFuture<'a, T> + Send + 'a,
+    ) -> BoxFuture<'a, T> {
+        Box::pin(async move {
+            if self.is_alive.load(Ordering::Relaxed) {
+                call().await
+            } else {
+                std::future::pending().await
+            }
+        })
     }
 }
 
@@ -112,13 +135,24 @@ impl BlockDevice for Plugged {
 impl Device {
     /// Opens the disk for a process.
     pub(super) async fn open(&self, is_alive: &Arc<AtomicBool>) -> Result<node::Device, String> {
-        let plugged = Arc::new(Plugged { disk: self.disk.clone(), is_alive: is_alive.clone() });
-        let disk = OpenDisk::open(plugged, CLUSTER, options()).await.map_err(|e| format!("a disk does not open: {e}"))?;
-        Ok(node::Device { name: format!("{:02x?}", &self.uuid[..2]), uuid: self.uuid, blocks: self.blocks(), disk })
+        let plugged = Arc::new(Plugged {
+            disk: self.disk.clone(),
+            is_alive: is_alive.clone(),
+        });
+        let disk = OpenDisk::open(plugged, CLUSTER, options())
+            .await
+            .map_err(|e| format!("a disk does not open: {e}"))?;
+        Ok(node::Device {
+            name: format!("{:02x?}", &self.uuid[..2]),
+            uuid: self.uuid,
+            blocks: self.blocks(),
+            disk,
+        })
     }
 }
 
-/// Runs `disk add` or `disk adopt` for each disk that comes into the machine, as long as the node runs.
+/// Runs `disk add` or `disk adopt` for each disk that comes into the machine, as long as the node
+/// runs.
 pub(super) async fn administer(node: Arc<Node>, bay: Arc<Bay>, is_alive: Arc<AtomicBool>) {
     let mut views = node.cluster().view();
     while views.wait_for(|view| view.member).await.is_ok() {
@@ -135,20 +169,36 @@ pub(super) async fn administer(node: Arc<Node>, bay: Arc<Bay>, is_alive: Arc<Ato
     }
 }
 
-async fn offer(node: &Arc<Node>, device: &Device, is_alive: &Arc<AtomicBool>) -> Result<(), String> {
+async fn offer(
+    node: &Arc<Node>,
+    device: &Device,
+    is_alive: &Arc<AtomicBool>,
+) -> Result<(), String> {
     let (config, is_open) = (node.config(), node.has_disk(&device.uuid));
-    let foreign = device.id(&config).filter(|id| config.node_of(*id) != Some(node.cluster().local()));
+    let foreign = device
+        .id(&config)
+        .filter(|id| config.node_of(*id) != Some(node.cluster().local()));
     if config.retired.contains(&device.uuid) || is_open && foreign.is_none() {
         return Ok(());
     }
     // The disk must be open before the cluster relies on it.
-    let opened = if is_open { None } else { Some(device.open(is_alive).await?) };
+    let opened = if is_open {
+        None
+    } else {
+        Some(device.open(is_alive).await?)
+    };
     if let Some(id) = foreign {
         let (unheard, _) = tokio::sync::mpsc::channel(1);
-        node.adopt(id, device.uuid, &unheard).await.map_err(|e| e.message)?;
+        node.adopt(id, device.uuid, &unheard)
+            .await
+            .map_err(|e| e.message)?;
     }
     match opened {
-        Some(opened) => node.add_device(opened).await.map(drop).map_err(|e| e.message),
+        Some(opened) => node
+            .add_device(opened)
+            .await
+            .map(drop)
+            .map_err(|e| e.message),
         None => Ok(()),
     }
 }

@@ -1,9 +1,10 @@
-//! All nodes work at the same time, while nodes can fail in any way at any moment. The rules of the registers decide whether
-//! a read is correct.
+//! All nodes work at the same time, while nodes can fail in any way at any moment. The rules of the
+//! registers decide whether a read is correct.
 //!
-//! Each node writes its own registers in place, except for one that it replaces: it writes a new file, fsyncs it, and renames
-//! it over the old one. It reads the registers of all nodes, and creates and removes files in a shared directory. In one run
-//! of three, all nodes also write one large file (`segments`).
+//! Each node writes its own registers in place, except for one that it replaces: it writes a new
+//! file, fsyncs it, and renames it over the old one. It reads the registers of all nodes, and
+//! creates and removes files in a shared directory. In one run of three, all nodes also write one
+//! large file (`segments`).
 
 use super::registers::{Register, Version};
 use super::segments::Segments;
@@ -49,7 +50,9 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn new(nodes: usize, no_fsync: bool) -> Shared {
         let lens = [300, 5000, 40_000, 4096, 13_000];
-        let registers = (0..nodes * PER_NODE).map(|n| Mutex::new(Register::new(n as u32, lens[n % lens.len()]))).collect();
+        let registers = (0..nodes * PER_NODE)
+            .map(|n| Mutex::new(Register::new(n as u32, lens[n % lens.len()])))
+            .collect();
         Shared {
             registers,
             readers: (0..nodes * PER_NODE).map(|_| Arc::new(())).collect(),
@@ -72,7 +75,8 @@ impl Shared {
 
     /// How often a node has been in doubt; `None` if it is now.
     pub(super) fn sure_since(&self, node: usize) -> Option<u64> {
-        (!self.uncertain[node].load(Ordering::Relaxed)).then(|| self.doubts[node].load(Ordering::Relaxed))
+        (!self.uncertain[node].load(Ordering::Relaxed))
+            .then(|| self.doubts[node].load(Ordering::Relaxed))
     }
 
     fn owner(&self, register: usize) -> usize {
@@ -109,8 +113,12 @@ impl Shared {
         self.is_spared[node].store(is_spared, Ordering::Relaxed);
         for which in node * PER_NODE..(node + 1) * PER_NODE {
             let mut r = self.registers[which].lock();
-            // The others change the directory of the replaced register, and may allocate the blocks of a first version.
-            if which % PER_NODE == PLACED || r.durable() == 0 || Arc::strong_count(&self.readers[which]) > 1 {
+            // The others change the directory of the replaced register, and may allocate the blocks
+            // of a first version.
+            if which % PER_NODE == PLACED
+                || r.durable() == 0
+                || Arc::strong_count(&self.readers[which]) > 1
+            {
                 r.lose();
             }
         }
@@ -127,7 +135,9 @@ impl Shared {
     pub(super) fn trust(&self, node: usize) {
         self.uncertain[node].store(false, Ordering::Relaxed);
         self.is_spared[node].store(false, Ordering::Relaxed);
-        self.registers_of(node).iter().for_each(|r| r.lock().is_doubtful = false);
+        self.registers_of(node)
+            .iter()
+            .for_each(|r| r.lock().is_doubtful = false);
     }
 }
 
@@ -161,7 +171,8 @@ impl Program {
         outcome
     }
 
-    /// Whether a node in doubt can return this error. `doubts` is its number of doubts when the operation began.
+    /// Whether a node in doubt can return this error. `doubts` is its number of doubts when the
+    /// operation began.
     fn excused(&self, error: i32, doubts: u64) -> bool {
         error == errno::EIO && self.is_in_doubt(doubts)
     }
@@ -187,9 +198,14 @@ impl Program {
             let doubts = self.doubts();
             if let Err(error) = self.run(op.clone()).await {
                 // The node may have lost the file, if it had just created it.
-                let is_gone = error == errno::ESTALE && matches!(op, Op::Write { .. }) && self.is_in_doubt(began);
+                let is_gone = error == errno::ESTALE
+                    && matches!(op, Op::Write { .. })
+                    && self.is_in_doubt(began);
                 if !is_gone && !self.excused(error, doubts) {
-                    self.shared.fail(format!("n{}: {op:?} fails with errno {error}", self.node + 1));
+                    self.shared.fail(format!(
+                        "n{}: {op:?} fails with errno {error}",
+                        self.node + 1
+                    ));
                 }
                 return false;
             }
@@ -204,8 +220,27 @@ impl Program {
             let version = r.begin();
             (version, r.losses, r.fill(version), r.len as u32)
         };
-        let how = OpenHow { write: true, read: true, ..OpenHow::default() };
-        if !self.all(vec![Op::Open { slot: 1, path: path(which), how }, Op::Write { slot: 1, offset: 0, len, fill }]).await {
+        let how = OpenHow {
+            write: true,
+            read: true,
+            ..OpenHow::default()
+        };
+        if !self
+            .all(vec![
+                Op::Open {
+                    slot: 1,
+                    path: path(which),
+                    how,
+                },
+                Op::Write {
+                    slot: 1,
+                    offset: 0,
+                    len,
+                    fill,
+                },
+            ])
+            .await
+        {
             return;
         }
         self.wrote(which, version, losses);
@@ -223,19 +258,50 @@ impl Program {
             (version, r.losses, r.fill(version), r.len as u32)
         };
         let temporary = format!("{}.new", path(which));
-        let how = OpenHow { write: true, create: true, truncate: true, ..OpenHow::default() };
-        let done =
-            self.all(vec![Op::Open { slot: 2, path: temporary.clone(), how }, Op::Write { slot: 2, offset: 0, len, fill }]).await;
-        if !done || !self.shared.no_fsync && !self.fsync(temporary.clone(), Op::Fsync { slot: 2 }).await {
+        let how = OpenHow {
+            write: true,
+            create: true,
+            truncate: true,
+            ..OpenHow::default()
+        };
+        let done = self
+            .all(vec![
+                Op::Open {
+                    slot: 2,
+                    path: temporary.clone(),
+                    how,
+                },
+                Op::Write {
+                    slot: 2,
+                    offset: 0,
+                    len,
+                    fill,
+                },
+            ])
+            .await;
+        if !done
+            || !self.shared.no_fsync && !self.fsync(temporary.clone(), Op::Fsync { slot: 2 }).await
+        {
             return;
         }
-        let rename = Op::Rename { from: temporary, to: path(which), flag: RenameFlag::Replace };
+        let rename = Op::Rename {
+            from: temporary,
+            to: path(which),
+            flag: RenameFlag::Replace,
+        };
         if !self.all(vec![Op::Close { slot: 2 }, rename]).await {
             return;
         }
         self.wrote(which, version, losses);
         if self.rng.percent(40) {
-            self.sync(which, version, Op::FsyncDir { path: String::new() }).await;
+            self.sync(
+                which,
+                version,
+                Op::FsyncDir {
+                    path: String::new(),
+                },
+            )
+            .await;
         }
     }
 
@@ -244,18 +310,32 @@ impl Program {
         self.shared.registers[which].lock().wrote(version, losses);
     }
 
-    /// Runs fsync. After each loss, the next fsync of the file reports it once, however late that is.
+    /// Runs fsync. After each loss, the next fsync of the file reports it once, however late that
+    /// is.
     async fn fsync(&mut self, what: String, op: Op) -> bool {
         let doubts = self.doubts();
         match self.run(op).await {
             Ok(_) => true,
             Err(error) => {
-                // If a rename was lost, the temporary name leads to the file before, which has a loss of its own to report.
+                // If a rename was lost, the temporary name leads to the file before, which has a
+                // loss of its own to report.
                 let is_second = what.ends_with(".new") && self.told.get(&what) == Some(&doubts);
-                let told =
-                    self.told.insert(if is_second { format!("{what}, before") } else { what.clone() }, doubts).unwrap_or(0);
+                let told = self
+                    .told
+                    .insert(
+                        if is_second {
+                            format!("{what}, before")
+                        } else {
+                            what.clone()
+                        },
+                        doubts,
+                    )
+                    .unwrap_or(0);
                 if !(self.excused(error, doubts) || error == errno::EIO && told < doubts) {
-                    self.shared.fail(format!("n{}: fsync of {what} fails with errno {error}", self.node + 1));
+                    self.shared.fail(format!(
+                        "n{}: fsync of {what} fails with errno {error}",
+                        self.node + 1
+                    ));
                 }
                 false
             }
@@ -263,7 +343,11 @@ impl Program {
     }
 
     async fn sync(&mut self, which: usize, version: Version, op: Op) {
-        let what = if matches!(op, Op::FsyncDir { .. }) { "the directory".to_owned() } else { path(which) };
+        let what = if matches!(op, Op::FsyncDir { .. }) {
+            "the directory".to_owned()
+        } else {
+            path(which)
+        };
         let done = self.shared.no_fsync || self.fsync(what, op).await;
         let mut r = self.shared.registers[which].lock();
         if !done {
@@ -273,7 +357,8 @@ impl Program {
         r.synced = r.synced.max(version);
         // The fsync of another file in the directory may have reported a lost rename.
         if which % PER_NODE != PLACED {
-            r.judge_fsync().unwrap_or_else(|what| self.shared.fail(format!("n{}: {what}", self.node + 1)));
+            r.judge_fsync()
+                .unwrap_or_else(|what| self.shared.fail(format!("n{}: {what}", self.node + 1)));
         }
     }
 
@@ -285,13 +370,33 @@ impl Program {
             let r = self.shared.registers[which].lock();
             (r.before(), r.len as u32)
         };
-        let how = OpenHow { read: true, ..OpenHow::default() };
-        let opened = self.run(Op::Open { slot: 3, path: path(which), how }).await;
+        let how = OpenHow {
+            read: true,
+            ..OpenHow::default()
+        };
+        let opened = self
+            .run(Op::Open {
+                slot: 3,
+                path: path(which),
+                how,
+            })
+            .await;
         let is_open = opened.is_ok();
         let is_late = which % PER_NODE == PLACED && self.taps.lock().returns.len() != returns;
-        let before = if is_late { before.by_old_name() } else { before };
+        let before = if is_late {
+            before.by_old_name()
+        } else {
+            before
+        };
         let read = match opened {
-            Ok(_) => self.run(Op::Read { slot: 3, offset: 0, len: len + 1000 }).await,
+            Ok(_) => {
+                self.run(Op::Read {
+                    slot: 3,
+                    offset: 0,
+                    len: len + 1000,
+                })
+                .await
+            }
             Err(error) => Err(error),
         };
         // An open file without a name is removed when the cluster declares the node dead.
@@ -299,16 +404,23 @@ impl Program {
         match read {
             Ok(Reply::Bytes(bytes)) => {
                 self.shared.count("read");
-                let judged = self.shared.registers[which].lock().judge(before, &bytes, by_writer);
+                let judged = self.shared.registers[which]
+                    .lock()
+                    .judge(before, &bytes, by_writer);
                 if let Err(what) = judged {
                     self.shared.fail(format!("n{}: {what}", self.node + 1));
                 }
             }
-            Ok(other) => self.shared.fail(format!("n{}: a read answers {other:?}", self.node + 1)),
+            Ok(other) => self
+                .shared
+                .fail(format!("n{}: a read answers {other:?}", self.node + 1)),
             Err(error) if self.excused(error, doubts) => {}
             Err(errno::ESTALE) if may_be_gone && self.is_in_doubt(doubts) => {}
             Err(error) => {
-                let what = format!("n{}: reading register {which} fails with errno {error}", self.node + 1);
+                let what = format!(
+                    "n{}: reading register {which} fails with errno {error}",
+                    self.node + 1
+                );
                 self.shared.fail(what);
             }
         }
@@ -317,17 +429,42 @@ impl Program {
 
     /// Creates a file, and removes every second one.
     async fn churn(&mut self, number: u64) {
-        let path = format!("shared/n{}-{}-{number}", self.node + 1, self.rng.below(1 << 40));
-        let how = OpenHow { write: true, create: true, ..OpenHow::default() };
+        let path = format!(
+            "shared/n{}-{}-{number}",
+            self.node + 1,
+            self.rng.below(1 << 40)
+        );
+        let how = OpenHow {
+            write: true,
+            create: true,
+            ..OpenHow::default()
+        };
         let len = self.rng.below(9000) as u32;
         let mut made = vec![
-            Op::Open { slot: 0, path: path.clone(), how },
-            Op::Write { slot: 0, offset: self.rng.below(3) * 5000, len, fill: 1 },
+            Op::Open {
+                slot: 0,
+                path: path.clone(),
+                how,
+            },
+            Op::Write {
+                slot: 0,
+                offset: self.rng.below(3) * 5000,
+                len,
+                fill: 1,
+            },
             Op::Close { slot: 0 },
         ];
         if number % 4 == 3 {
             // The disks reserve and free this many blocks as runs.
-            made.insert(1, Op::Fallocate { slot: 0, what: Fallocate::Allocate, offset: 0, len: 100_000 });
+            made.insert(
+                1,
+                Op::Fallocate {
+                    slot: 0,
+                    what: Fallocate::Allocate,
+                    offset: 0,
+                    len: 100_000,
+                },
+            );
         }
         if self.all(made).await && self.rng.percent(50) {
             self.remove(path).await;
@@ -339,23 +476,53 @@ impl Program {
             Ok(_) => {}
             // The file may have been lost, even while this call was waiting.
             Err(errno::ENOENT | errno::EIO) if self.doubts() != 0 => {}
-            Err(error) => self.shared.fail(format!("n{}: removing a file fails with errno {error}", self.node + 1)),
+            Err(error) => self.shared.fail(format!(
+                "n{}: removing a file fails with errno {error}",
+                self.node + 1
+            )),
         }
     }
 
-    /// Writes and removes files that are large enough to take turns between the mirrors, including the empty ones.
+    /// Writes and removes files that are large enough to take turns between the mirrors, including
+    /// the empty ones.
     async fn spread(mut self) {
         loop {
-            let path = format!("shared/n{}-large-{}", self.node + 1, self.rng.below(1 << 40));
-            let how = OpenHow { write: true, create: true, ..OpenHow::default() };
-            let write = Op::Write { slot: 0, offset: 0, len: 280_000, fill: 1 };
+            let path = format!(
+                "shared/n{}-large-{}",
+                self.node + 1,
+                self.rng.below(1 << 40)
+            );
+            let how = OpenHow {
+                write: true,
+                create: true,
+                ..OpenHow::default()
+            };
+            let write = Op::Write {
+                slot: 0,
+                offset: 0,
+                len: 280_000,
+                fill: 1,
+            };
             let began = self.doubts();
-            if self.all(vec![Op::Open { slot: 0, path: path.clone(), how }, write]).await {
+            if self
+                .all(vec![
+                    Op::Open {
+                        slot: 0,
+                        path: path.clone(),
+                        how,
+                    },
+                    write,
+                ])
+                .await
+            {
                 self.pause(600).await;
                 if let Err(error) = self.run(Op::Fsync { slot: 0 }).await
                     && !self.is_in_doubt(began)
                 {
-                    self.shared.fail(format!("n{}: fsync of {path} fails with errno {error}", self.node + 1));
+                    self.shared.fail(format!(
+                        "n{}: fsync of {path} fails with errno {error}",
+                        self.node + 1
+                    ));
                 }
                 let _ = self.run(Op::Close { slot: 0 }).await;
                 self.remove(path).await;
@@ -369,7 +536,8 @@ impl Program {
         for number in 0..2 {
             if kind == 0 {
                 self.replace().await;
-                self.read(self.rng.clone().below(self.shared.registers.len() as u64) as usize).await;
+                self.read(self.rng.clone().below(self.shared.registers.len() as u64) as usize)
+                    .await;
                 self.replace().await;
             } else {
                 self.churn(number).await;
@@ -387,7 +555,8 @@ impl Program {
                 2 => {
                     let which = self.rng.below(self.shared.registers.len() as u64) as usize;
                     let owner = self.shared.owner(which);
-                    let is_spared = which.is_multiple_of(PER_NODE) && self.shared.is_spared[owner].load(Ordering::Relaxed);
+                    let is_spared = which.is_multiple_of(PER_NODE)
+                        && self.shared.is_spared[owner].load(Ordering::Relaxed);
                     if owner == self.node || !is_spared {
                         self.read(which).await;
                     }
@@ -400,7 +569,8 @@ impl Program {
     }
 }
 
-/// No fault and no concurrent change may look like damage. The registers show whether the collector frees something live.
+/// No fault and no concurrent change may look like damage. The registers show whether the collector
+/// frees something live.
 async fn check_and_collect(shared: Arc<Shared>, fs: Arc<FileSystem>) {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -411,8 +581,15 @@ async fn check_and_collect(shared: Arc<Shared>, fs: Arc<FileSystem>) {
                 shared.fail(format!("the online check finds {issue:?}"));
             }
         }
-        if let Ok(report) = fs.collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true).await {
-            *shared.counts.lock().entry("leftovers collected").or_default() += report.leaked + report.orphans + report.rescued;
+        if let Ok(report) = fs
+            .collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true)
+            .await
+        {
+            *shared
+                .counts
+                .lock()
+                .entry("leftovers collected")
+                .or_default() += report.leaked + report.orphans + report.rescued;
         }
     }
 }
@@ -432,7 +609,14 @@ pub(super) struct Programs {
 impl Programs {
     pub(super) fn new(shared: Arc<Shared>, world: &World) -> Programs {
         let tasks = (0..world.len()).map(|_| Vec::new()).collect();
-        Programs { shared, checker: None, gallery: None, segments: None, tasks, taps: world.taps.clone() }
+        Programs {
+            shared,
+            checker: None,
+            gallery: None,
+            segments: None,
+            tasks,
+            taps: world.taps.clone(),
+        }
     }
 
     /// Starts a short script of each kind on a node, if it is up.
@@ -456,12 +640,25 @@ impl Programs {
     }
 
     /// Reads one of the registers that another node writes in place.
-    pub(super) async fn read_one(&self, world: &mut World, node: usize, owner: usize) -> Result<(), String> {
-        self.read(world, node, owner * PER_NODE..owner * PER_NODE + 1).await
+    pub(super) async fn read_one(
+        &self,
+        world: &mut World,
+        node: usize,
+        owner: usize,
+    ) -> Result<(), String> {
+        self.read(world, node, owner * PER_NODE..owner * PER_NODE + 1)
+            .await
     }
 
-    async fn read(&self, world: &mut World, node: usize, registers: Range<usize>) -> Result<(), String> {
-        let Some(fs) = world.fs(node) else { return Err("no file system".into()) };
+    async fn read(
+        &self,
+        world: &mut World,
+        node: usize,
+        registers: Range<usize>,
+    ) -> Result<(), String> {
+        let Some(fs) = world.fs(node) else {
+            return Err("no file system".into());
+        };
         let mut program = self.program(world.rng.fork(), node, fs);
         let all = async {
             for which in registers {
@@ -481,18 +678,35 @@ impl Programs {
             })
             .collect();
         if let Some(running) = world.node(node).filter(|_| world.is_pooled()) {
-            let (shared, program) = (self.shared.clone(), self.program(world.rng.fork(), node, fs.clone()));
+            let (shared, program) = (
+                self.shared.clone(),
+                self.program(world.rng.fork(), node, fs.clone()),
+            );
             let disk = disk_of(&running).expect("the file system is mounted");
-            let trim = trim::run(running, disk, world.planted == Some(Planted::FalsePromises), world.rng.fork(), move || {
-                shared.count("mirror released")
-            });
+            let trim = trim::run(
+                running,
+                disk,
+                world.planted == Some(Planted::FalsePromises),
+                world.rng.fork(),
+                move || shared.count("mirror released"),
+            );
             self.tasks[node].extend([tokio::spawn(trim), tokio::spawn(program.spread())]);
         }
         if let Some((gallery, running)) = self.gallery.clone().zip(world.node(node)) {
-            self.tasks[node].extend(gallery.start(self.shared.clone(), running, fs.clone(), world.rng.fork()));
+            self.tasks[node].extend(gallery.start(
+                self.shared.clone(),
+                running,
+                fs.clone(),
+                world.rng.fork(),
+            ));
         }
         if let Some(segments) = self.segments.clone() {
-            self.tasks[node].push(tokio::spawn(segments.work(self.shared.clone(), node, fs.clone(), world.rng.fork())));
+            self.tasks[node].push(tokio::spawn(segments.work(
+                self.shared.clone(),
+                node,
+                fs.clone(),
+                world.rng.fork(),
+            )));
         }
         if self.checker == Some(node) {
             self.tasks[node].push(tokio::spawn(check_and_collect(self.shared.clone(), fs)));
@@ -502,12 +716,21 @@ impl Programs {
 
     fn program(&self, rng: Rng, node: usize, fs: Arc<FileSystem>) -> Program {
         let (shared, taps) = (self.shared.clone(), self.taps.clone());
-        Program { shared, node, rng, driver: NodeDriver::new(vec![Some(fs)]), taps, told: BTreeMap::new() }
+        Program {
+            shared,
+            node,
+            rng,
+            driver: NodeDriver::new(vec![Some(fs)]),
+            taps,
+            told: BTreeMap::new(),
+        }
     }
 
-    /// Whether a node that is cut off now can prove at its return that no other node has used its files.
+    /// Whether a node that is cut off now can prove at its return that no other node has used its
+    /// files.
     fn expect_proof(&self, world: &World) -> bool {
-        let visits_all = self.checker.is_some_and(|node| node < world.len()) || self.gallery.is_some();
+        let visits_all =
+            self.checker.is_some_and(|node| node < world.len()) || self.gallery.is_some();
         !visits_all && world.is_steady()
     }
 
@@ -545,10 +768,18 @@ pub async fn run(
     let is_planted = world.planted == Some(Planted::CollectedEarlyData);
     if choice.below(3) == 0 || is_planted {
         // Three of four such runs have a collector.
-        programs.checker = programs.checker.filter(|_| !is_planted && choice.percent(50)).or(Some(0));
-        let segments = Segments::make(&*world.fs(0).ok_or("no file system")?, nodes).await.map_err(|e| e.to_string())?;
+        programs.checker = programs
+            .checker
+            .filter(|_| !is_planted && choice.percent(50))
+            .or(Some(0));
+        let segments = Segments::make(&*world.fs(0).ok_or("no file system")?, nodes)
+            .await
+            .map_err(|e| e.to_string())?;
         let mut taps = world.taps.lock();
-        (taps.shared_file, taps.early_delay) = (Some(segments.ino), Duration::from_millis(300 * choice.below(4)));
+        (taps.shared_file, taps.early_delay) = (
+            Some(segments.ino),
+            Duration::from_millis(300 * choice.below(4)),
+        );
         programs.segments = Some(segments);
     }
     for node in 0..nodes {
@@ -559,7 +790,9 @@ pub async fn run(
         let pause = world.rng.below(600);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if faults {
-            fault(world, &mut programs, &mut cut).await.map_err(|e| format!("fault {step}: {e}"))?;
+            fault(world, &mut programs, &mut cut)
+                .await
+                .map_err(|e| format!("fault {step}: {e}"))?;
         }
         if let Some(failure) = shared.failure.lock().take() {
             return Err(format!("by fault {step}: {failure}\n{}", world.dump()));
@@ -569,7 +802,9 @@ pub async fn run(
     tokio::time::sleep(Duration::from_secs(1)).await;
     let written = || shared.counts.lock().get("write").copied().unwrap_or(0);
     let before = written();
-    world.until("writes resume after recovery", |_| written() > before).await?;
+    world
+        .until("writes resume after recovery", |_| written() > before)
+        .await?;
     // Each program first finishes its current operation, so that nothing is incomplete.
     for node in 0..nodes {
         programs.stop(node);
@@ -577,8 +812,12 @@ pub async fn run(
     for node in 0..nodes {
         programs.read_all(world, node).await?;
         if let Some((segments, fs)) = programs.segments.as_ref().zip(world.fs(node)) {
-            let read = within("the last read of a segment", segments.read(&shared, node, &fs, (node + 1) % nodes));
-            read.await?.map_err(|e| format!("the last read of a segment: {e}"))?;
+            let read = within(
+                "the last read of a segment",
+                segments.read(&shared, node, &fs, (node + 1) % nodes),
+            );
+            read.await?
+                .map_err(|e| format!("the last read of a segment: {e}"))?;
         }
     }
     for (what, count) in shared.counts.lock().iter() {
@@ -594,10 +833,21 @@ pub async fn run(
 pub(super) async fn prepare(world: &mut World, programs: &Programs) -> Result<(), String> {
     let fs = world.fs(0).ok_or("no file system")?;
     let mut program = programs.program(world.rng.fork(), 0, fs.clone());
-    let how = OpenHow { write: true, create: true, ..OpenHow::default() };
-    let mut ops = vec![Op::Mkdir { path: "shared".into(), mode: 0o755 }];
+    let how = OpenHow {
+        write: true,
+        create: true,
+        ..OpenHow::default()
+    };
+    let mut ops = vec![Op::Mkdir {
+        path: "shared".into(),
+        mode: 0o755,
+    }];
     for which in 0..programs.shared.registers.len() {
-        ops.push(Op::Open { slot: 0, path: path(which), how });
+        ops.push(Op::Open {
+            slot: 0,
+            path: path(which),
+            how,
+        });
         ops.push(Op::Close { slot: 0 });
     }
     let made = program.all(ops).await;
@@ -609,7 +859,11 @@ pub(super) async fn prepare(world: &mut World, programs: &Programs) -> Result<()
     }
 }
 
-async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>) -> Result<(), String> {
+async fn fault(
+    world: &mut World,
+    programs: &mut Programs,
+    cut: &mut Vec<usize>,
+) -> Result<(), String> {
     let nodes = world.len();
     let down = world.down();
     if world.rng.percent(15) {
@@ -628,18 +882,30 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
         }
     }
     let spare = (nodes - 1) / 2 > down.len() + cut.len();
-    let well: Vec<usize> = world.up().into_iter().filter(|n| !cut.contains(n)).collect();
+    let well: Vec<usize> = world
+        .up()
+        .into_iter()
+        .filter(|n| !cut.contains(n))
+        .collect();
     let victim = world.rng.pick(&well).copied();
     match (world.rng.below(22), victim) {
         (0..=4, Some(node)) if spare => {
             programs.shared.end_proofs();
             programs.stop(node);
             programs.shared.lose(node);
-            if world.rng.percent(50) { world.kill(node) } else { world.power_off(node) }
+            if world.rng.percent(50) {
+                world.kill(node)
+            } else {
+                world.power_off(node)
+            }
         }
         (0..=6, _) if !down.is_empty() => {
             let node = down[world.rng.below(down.len() as u64) as usize];
-            let change = if cut.is_empty() && world.copies() > 1 { world.rng.below(8) } else { 8 };
+            let change = if cut.is_empty() && world.copies() > 1 {
+                world.rng.below(8)
+            } else {
+                8
+            };
             if !(change < 3 && world.lose(node).await?) {
                 if let (3, Some(to)) = (change, victim) {
                     world.hand_over(node, to).await?;
@@ -649,7 +915,8 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
                 }
                 world.start(node).await?;
             }
-            // The node is trusted when it is a member again. That can take a while if others are away.
+            // The node is trusted when it is a member again. That can take a while if others are
+            // away.
             settle(world, programs, cut).await?;
         }
         (7 | 8, Some(node)) if spare => {
@@ -682,10 +949,12 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
                 programs.stop(node);
             }
             (0..nodes).for_each(|n| programs.shared.lose(n));
-            // A machine whose node has left gets new disks. It would throw the other node's disk away, and nobody would replace it.
-            let has_leaver = world
-                .config()
-                .is_some_and(|config| (0..nodes.min(2)).any(|node| config.nodes.get(&world.id(node)).is_none_or(|n| n.leaving)));
+            // A machine whose node has left gets new disks. It would throw the other node's disk
+            // away, and nobody would replace it.
+            let has_leaver = world.config().is_some_and(|config| {
+                (0..nodes.min(2))
+                    .any(|node| config.nodes.get(&world.id(node)).is_none_or(|n| n.leaving))
+            });
             world.blackout();
             world.heal();
             cut.clear();
@@ -705,13 +974,16 @@ async fn fault(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>)
         }
         (16, Some(node)) if cut.is_empty() && down.is_empty() => world.leave(node).await?,
         (17, Some(node)) if cut.is_empty() && down.is_empty() => world.leave_disk(node).await?,
-        (18, Some(node)) if cut.is_empty() && down.is_empty() && world.is_pooled() => world.toggle_drain(node).await?,
+        (18, Some(node)) if cut.is_empty() && down.is_empty() && world.is_pooled() => {
+            world.toggle_drain(node).await?
+        }
         _ => {}
     }
     Ok(())
 }
 
-/// If no node is cut off, waits until the running nodes are members again, starts their programs, and trusts them.
+/// If no node is cut off, waits until the running nodes are members again, starts their programs,
+/// and trusts them.
 async fn settle(world: &mut World, programs: &mut Programs, cut: &[usize]) -> Result<(), String> {
     if cut.is_empty() {
         let ids: Vec<_> = (0..world.len()).map(|node| world.id(node)).collect();
@@ -739,7 +1011,11 @@ async fn settle(world: &mut World, programs: &mut Programs, cut: &[usize]) -> Re
     Ok(())
 }
 
-async fn repair(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>) -> Result<(), String> {
+async fn repair(
+    world: &mut World,
+    programs: &mut Programs,
+    cut: &mut Vec<usize>,
+) -> Result<(), String> {
     world.heal();
     cut.clear();
     for node in world.down() {
@@ -754,6 +1030,8 @@ async fn repair(world: &mut World, programs: &mut Programs, cut: &mut Vec<usize>
         settle(world, programs, cut).await?;
         world.end_leaving().await?;
     }
-    world.until("all copies are in sync", World::in_sync).await?;
+    world
+        .until("all copies are in sync", World::in_sync)
+        .await?;
     settle(world, programs, cut).await
 }

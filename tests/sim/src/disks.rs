@@ -1,5 +1,5 @@
-//! Faults of a disk, while its node is down or while the disk is in use. Everything else is healthy and in sync. So clients
-//! may notice at most a delay, and the disk must catch up by itself.
+//! Faults of a disk, while its node is down or while the disk is in use. Everything else is healthy
+//! and in sync. So clients may notice at most a delay, and the disk must catch up by itself.
 
 use super::bay::Device;
 use super::stack::Stack;
@@ -32,11 +32,17 @@ impl Disks {
 
     /// Makes a disk in use hang, or refuse new blocks, for at most a minute.
     pub(super) fn hold_up(&self, world: &mut World, node: usize) {
-        let Some(Device { disk, .. }) = world.disk(node) else { return };
+        let Some(Device { disk, .. }) = world.disk(node) else {
+            return;
+        };
         let time = Duration::from_millis(world.rng.below(60_000));
         let hangs = world.rng.percent(50);
         world.cover(if hangs { "disk hangs" } else { "disk full" });
-        tracing::info!("fault: the disk of n{} {} for {time:?}", node + 1, if hangs { "hangs" } else { "is full" });
+        tracing::info!(
+            "fault: the disk of n{} {} for {time:?}",
+            node + 1,
+            if hangs { "hangs" } else { "is full" }
+        );
         if hangs {
             disk.freeze()
         } else {
@@ -58,7 +64,9 @@ impl Disks {
     /// Takes an image of a random node's disk.
     pub(super) fn take_image(&mut self, world: &mut World) {
         let node = world.rng.below(world.len() as u64) as usize;
-        let Some(Device { uuid, disk }) = world.disk(node) else { return };
+        let Some(Device { uuid, disk }) = world.disk(node) else {
+            return;
+        };
         let image = disk.fork();
         image.crash(world.rng.next_u64());
         if self.images.len() == IMAGES_MAX {
@@ -67,15 +75,31 @@ impl Disks {
         self.images.push(Device { uuid, disk: image });
     }
 
-    /// Restores an image to the disk of a node that is down, if there is one from an epoch before `before`.
-    pub(super) async fn restore(&self, world: &mut World, node: usize, before: Epoch) -> Result<(), String> {
-        let Some(Device { uuid, .. }) = world.disk(node) else { return Ok(()) };
+    /// Restores an image to the disk of a node that is down, if there is one from an epoch before
+    /// `before`.
+    pub(super) async fn restore(
+        &self,
+        world: &mut World,
+        node: usize,
+        before: Epoch,
+    ) -> Result<(), String> {
+        let Some(Device { uuid, .. }) = world.disk(node) else {
+            return Ok(());
+        };
         for image in self.images.iter().filter(|image| image.uuid == uuid) {
-            if read_label(&image.disk).await.map_err(|e| format!("an image: {e}"))?.epoch < before {
+            if read_label(&image.disk)
+                .await
+                .map_err(|e| format!("an image: {e}"))?
+                .epoch
+                < before
+            {
                 world.cover("disk rolled back");
                 tracing::info!("fault: the disk of n{} is rolled back", node + 1);
                 world.bay(node).take(|device| device.uuid == uuid);
-                world.bay(node).put(Device { uuid, disk: image.disk.fork() });
+                world.bay(node).put(Device {
+                    uuid,
+                    disk: image.disk.fork(),
+                });
                 return Ok(());
             }
         }
@@ -87,19 +111,39 @@ impl Disks {
 pub(super) async fn spoil(world: &mut World, node: usize, disks: &Disks) -> Result<(), String> {
     match world.rng.below(6) {
         0..=2 => {
-            // The cluster cannot detect an image of the same epoch until it notices that the node is down (docs/testing.md).
+            // The cluster cannot detect an image of the same epoch until it notices that the node
+            // is down (docs/testing.md).
             let id = world.id(node);
-            let is_missed = world.config().is_some_and(|config| config.nodes.get(&id).is_none_or(|n| !n.up));
-            let Some(Device { disk, .. }) = world.disk(node) else { return Ok(()) };
-            let label = read_label(&disk).await.map_err(|e| format!("the label of n{}: {e}", node + 1))?;
-            disks.restore(world, node, if is_missed { Epoch(u64::MAX) } else { label.epoch }).await
+            let is_missed = world
+                .config()
+                .is_some_and(|config| config.nodes.get(&id).is_none_or(|n| !n.up));
+            let Some(Device { disk, .. }) = world.disk(node) else {
+                return Ok(());
+            };
+            let label = read_label(&disk)
+                .await
+                .map_err(|e| format!("the label of n{}: {e}", node + 1))?;
+            disks
+                .restore(
+                    world,
+                    node,
+                    if is_missed {
+                        Epoch(u64::MAX)
+                    } else {
+                        label.epoch
+                    },
+                )
+                .await
         }
         3 => {
             world.cover("unreadable sectors");
-            let Some(Device { disk, .. }) = world.disk(node) else { return Ok(()) };
+            let Some(Device { disk, .. }) = world.disk(node) else {
+                return Ok(());
+            };
             let written = disk.written();
             for _ in 0..=world.rng.below(5) {
-                // Spare one of the two labels. A disk without any label would no longer be recognized.
+                // Spare one of the two labels. A disk without any label would no longer be
+                // recognized.
                 let block = *world.rng.pick(&written).unwrap_or(&1);
                 tracing::info!("fault: n{} cannot read block {block} of its disk", node + 1);
                 disk.inject(Fault::ReadError(block.max(1)));
@@ -116,14 +160,28 @@ async fn replace(world: &mut World, node: usize) -> Result<(), String> {
     world.cover("disk replaced");
     tracing::info!("fault: n{} gets a new disk", node + 1);
     let config = world.config().ok_or("no node is up")?;
-    let Some((old, id)) = world.disk(node).and_then(|device| Some((device.uuid, device.id(&config)?))) else { return Ok(()) };
+    let Some((old, id)) = world
+        .disk(node)
+        .and_then(|device| Some((device.uuid, device.id(&config)?)))
+    else {
+        return Ok(());
+    };
     let device = world.new_device().await?;
     let (owner, uuid, blocks) = (world.id(node), device.uuid, device.blocks());
     if let Err(error) = world.propose(Command::DiskMissing { disk: id }).await {
-        let has_left = world.config().is_some_and(|config| !config.disks.contains_key(&id));
+        let has_left = world
+            .config()
+            .is_some_and(|config| !config.disks.contains_key(&id));
         return if has_left { Ok(()) } else { Err(error) };
     }
-    let Applied::Disk(new) = world.propose(Command::DiskAdd { node: owner, uuid, blocks }).await? else {
+    let Applied::Disk(new) = world
+        .propose(Command::DiskAdd {
+            node: owner,
+            uuid,
+            blocks,
+        })
+        .await?
+    else {
         return Err("the new disk was not added".into());
     };
     world.propose(Command::DiskReplace { old: id, new }).await?;
@@ -134,19 +192,33 @@ async fn replace(world: &mut World, node: usize) -> Result<(), String> {
 
 /// Waits until a node that has come back is in sync, scrubs its disk, and ends the disk's faults.
 pub(super) async fn mend(world: &mut World, node: usize) -> Result<(), String> {
-    world.until("all copies are in sync", World::in_sync).await?;
-    let Some(mirror) = world.stack(node).map(Stack::mirror) else { return Ok(()) };
+    world
+        .until("all copies are in sync", World::in_sync)
+        .await?;
+    let Some(mirror) = world.stack(node).map(Stack::mirror) else {
+        return Ok(());
+    };
     mirror.scrub();
     let scrubbed = async {
         while !mirror.status().scrub.finished {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, scrubbed).await.map_err(|_| format!("the scrub of n{} does not finish", node + 1))?;
+    tokio::time::timeout(PATIENCE, scrubbed)
+        .await
+        .map_err(|_| format!("the scrub of n{} does not finish", node + 1))?;
     let report = mirror.status().scrub;
     if report.unrepaired > 0 {
-        return Err(format!("n{}: {} damaged blocks could not be repaired", node + 1, report.unrepaired));
+        return Err(format!(
+            "n{}: {} damaged blocks could not be repaired",
+            node + 1,
+            report.unrepaired
+        ));
     }
-    world.bay(node).all().iter().for_each(|device| device.disk.clear_faults());
+    world
+        .bay(node)
+        .all()
+        .iter()
+        .for_each(|device| device.disk.clear_faults());
     Ok(())
 }

@@ -1,15 +1,18 @@
-//! Runs operations directly on file systems, as the kernel would through FUSE. The driver walks paths name by name, follows
-//! symbolic links, and checks the access of descriptors.
+//! Runs operations directly on file systems, as the kernel would through FUSE. The driver walks
+//! paths name by name, follows symbolic links, and checks the access of descriptors.
 
 use fs::ops::Detail;
 use fs::ops::data::{Allocate, At, Payload, Seek};
 use fs::ops::xattr::SetMode;
 use fs::{
-    Attributes, Caller, DirEntry, FileKind as NodeKind, FileSystem, FsError, Ino, NewNode, OpenFlags, RenameFlags, SetAttributes,
-    SetTime, Time,
+    Attributes, Caller, DirEntry, FileKind as NodeKind, FileSystem, FsError, Ino, NewNode,
+    OpenFlags, RenameFlags, SetAttributes, SetTime, Time,
 };
 use oracle::driver::Driver;
-use oracle::op::{Acl, Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Special, Stat, XattrHow, errno::*, pattern};
+use oracle::op::{
+    Acl, Fallocate, FileKind, Op, OpenHow, Outcome, RenameFlag, Reply, Special, Stat, XattrHow,
+    errno::*, pattern,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -30,9 +33,17 @@ pub struct NodeDriver {
 
 /// The same operation in a subdirectory.
 fn below(top: &str, mut op: Op) -> Op {
-    let enter = |path: &mut String| *path = if path.is_empty() { top.to_owned() } else { format!("{top}/{path}") };
+    let enter = |path: &mut String| {
+        *path = if path.is_empty() {
+            top.to_owned()
+        } else {
+            format!("{top}/{path}")
+        }
+    };
     match &mut op {
-        Op::Link { from, to } | Op::Rename { from, to, .. } => [from, to].into_iter().for_each(enter),
+        Op::Link { from, to } | Op::Rename { from, to, .. } => {
+            [from, to].into_iter().for_each(enter)
+        }
         Op::OpenNameless { dir: path, .. }
         | Op::LinkOpen { to: path, .. }
         | Op::Mkdir { path, .. }
@@ -69,12 +80,20 @@ impl NodeDriver {
     /// Creates a driver for the file systems of some nodes.
     #[must_use]
     pub fn new(nodes: Vec<Option<Arc<FileSystem>>>) -> Self {
-        NodeDriver { nodes, slots: BTreeMap::new(), top: None, is_of_service: false }
+        NodeDriver {
+            nodes,
+            slots: BTreeMap::new(),
+            top: None,
+            is_of_service: false,
+        }
     }
 
     /// Lets all paths begin at a directory.
     pub(super) fn below(self, top: Option<&str>) -> Self {
-        NodeDriver { top: top.map(str::to_owned), ..self }
+        NodeDriver {
+            top: top.map(str::to_owned),
+            ..self
+        }
     }
 
     /// A node has died. Drops its descriptors.
@@ -85,8 +104,15 @@ impl NodeDriver {
 
     /// Closes all descriptors of a node.
     pub async fn close_all(&mut self, node: usize) {
-        let Some(fs) = self.nodes[node].clone() else { return };
-        let slots: Vec<_> = self.slots.keys().filter(|(n, _)| *n == node).copied().collect();
+        let Some(fs) = self.nodes[node].clone() else {
+            return;
+        };
+        let slots: Vec<_> = self
+            .slots
+            .keys()
+            .filter(|(n, _)| *n == node)
+            .copied()
+            .collect();
         for slot in slots {
             if let Some((ino, ..)) = self.slots.remove(&slot) {
                 let _ = fs.close(ino).await;
@@ -116,7 +142,12 @@ impl NodeDriver {
     async fn walk(fs: &FileSystem, path: &str, follow: bool) -> Result<Attributes, i32> {
         let mut at = fs.attributes(fs.root()).await.map_err(|e| err(&e))?;
         // The names that remain to be walked, in reverse order.
-        let mut left: Vec<String> = path.split('/').filter(|n| !n.is_empty()).rev().map(str::to_owned).collect();
+        let mut left: Vec<String> = path
+            .split('/')
+            .filter(|n| !n.is_empty())
+            .rev()
+            .map(str::to_owned)
+            .collect();
         let mut followed = 0;
         while let Some(name) = left.pop() {
             if at.kind != NodeKind::Directory {
@@ -131,7 +162,13 @@ impl NodeDriver {
                 }
                 let target = fs.read_link(at.ino).await.map_err(|e| err(&e))?;
                 let target = String::from_utf8_lossy(&target).into_owned();
-                left.extend(target.split('/').filter(|n| !n.is_empty()).rev().map(str::to_owned));
+                left.extend(
+                    target
+                        .split('/')
+                        .filter(|n| !n.is_empty())
+                        .rev()
+                        .map(str::to_owned),
+                );
                 at = dir;
             }
         }
@@ -149,27 +186,55 @@ impl NodeDriver {
 
     fn slot(&self, fs: &FileSystem, node: usize, slot: u8) -> Result<(Ino, OpenHow), i32> {
         let (ino, generation, how) = *self.slots.get(&(node, slot)).ok_or(EBADF)?;
-        fs.call().expect("each attempt is a call").expect(ino, generation);
+        fs.call()
+            .expect("each attempt is a call")
+            .expect(ino, generation);
         Ok((ino, how))
     }
 
-    fn writable(&self, fs: &FileSystem, node: usize, slot: u8, otherwise: i32) -> Result<(Ino, OpenHow), i32> {
+    fn writable(
+        &self,
+        fs: &FileSystem,
+        node: usize,
+        slot: u8,
+        otherwise: i32,
+    ) -> Result<(Ino, OpenHow), i32> {
         let (ino, how) = self.slot(fs, node, slot)?;
-        if how.write { Ok((ino, how)) } else { Err(otherwise) }
+        if how.write {
+            Ok((ino, how))
+        } else {
+            Err(otherwise)
+        }
     }
 
-    async fn make(fs: &FileSystem, path: &str, what: NewNode<'_>, mode: u32) -> Result<Attributes, i32> {
+    async fn make(
+        fs: &FileSystem,
+        path: &str,
+        what: NewNode<'_>,
+        mode: u32,
+    ) -> Result<Attributes, i32> {
         let (dir, name) = Self::parent(fs, path).await?;
-        fs.make(&Self::caller(), dir, name.as_bytes(), what, mode).await.map_err(|e| err(&e))
+        fs.make(&Self::caller(), dir, name.as_bytes(), what, mode)
+            .await
+            .map_err(|e| err(&e))
     }
 
     async fn change(fs: &FileSystem, path: &str, change: SetAttributes) -> Outcome {
         let ino = Self::walk(fs, path, true).await?.ino;
-        fs.set_attributes(&Self::caller(), ino, change).await.map(|_| Reply::Done).map_err(|e| err(&e))
+        fs.set_attributes(&Self::caller(), ino, change)
+            .await
+            .map(|_| Reply::Done)
+            .map_err(|e| err(&e))
     }
 
-    /// Finds an inode that can have the attribute. Only files and directories can have attributes of users.
-    async fn attributed(fs: &FileSystem, path: &str, name: &str, otherwise: i32) -> Result<Ino, i32> {
+    /// Finds an inode that can have the attribute. Only files and directories can have attributes
+    /// of users.
+    async fn attributed(
+        fs: &FileSystem,
+        path: &str,
+        name: &str,
+        otherwise: i32,
+    ) -> Result<Ino, i32> {
         let attributes = Self::walk(fs, path, true).await?;
         match attributes.kind {
             _ if !name.starts_with("user.") => Ok(attributes.ino),
@@ -195,7 +260,9 @@ impl NodeDriver {
             }
             entry.name == "."
         };
-        fs.read_directory(dir, 0, &mut take, Detail::Names).await.map_err(|e| err(&e))?;
+        fs.read_directory(dir, 0, &mut take, Detail::Names)
+            .await
+            .map_err(|e| err(&e))?;
         Ok(up)
     }
 
@@ -214,9 +281,15 @@ impl NodeDriver {
         }
     }
 
-    /// Makes the kernel's checks before a rename. Returns true if both names lead to one inode, so that there is nothing to
-    /// do. If the inode cannot have two names, it was moved between the two lookups, and the kernel starts again.
-    async fn check_rename(fs: &FileSystem, from: (Ino, &str), to: (Ino, &str), flag: RenameFlag) -> Result<bool, i32> {
+    /// Makes the kernel's checks before a rename. Returns true if both names lead to one inode, so
+    /// that there is nothing to do. If the inode cannot have two names, it was moved between the
+    /// two lookups, and the kernel starts again.
+    async fn check_rename(
+        fs: &FileSystem,
+        from: (Ino, &str),
+        to: (Ino, &str),
+        flag: RenameFlag,
+    ) -> Result<bool, i32> {
         for _ in 0..AGAIN_MAX {
             match Self::check_rename_once(fs, from, to, flag).await {
                 Err(ESTALE) => {}
@@ -226,7 +299,12 @@ impl NodeDriver {
         Err(ESTALE)
     }
 
-    async fn check_rename_once(fs: &FileSystem, from: (Ino, &str), to: (Ino, &str), flag: RenameFlag) -> Result<bool, i32> {
+    async fn check_rename_once(
+        fs: &FileSystem,
+        from: (Ino, &str),
+        to: (Ino, &str),
+        flag: RenameFlag,
+    ) -> Result<bool, i32> {
         let old = Self::lookup(fs, from.0, from.1).await?;
         let new = match Self::lookup(fs, to.0, to.1).await {
             Err(ENOENT) => None,
@@ -243,10 +321,18 @@ impl NodeDriver {
         }
         let Some(new) = new else { return Ok(false) };
         if is_dir(&new) && Self::is_below(fs, from.0, new.ino).await? {
-            return Err(if flag == RenameFlag::Exchange { EINVAL } else { ENOTEMPTY });
+            return Err(if flag == RenameFlag::Exchange {
+                EINVAL
+            } else {
+                ENOTEMPTY
+            });
         }
         if new.ino == old.ino {
-            return if from != to && (is_dir(&new) || new.nlink == 1) { Err(ESTALE) } else { Ok(true) };
+            return if from != to && (is_dir(&new) || new.nlink == 1) {
+                Err(ESTALE)
+            } else {
+                Ok(true)
+            };
         }
         match (is_dir(&old), is_dir(&new)) {
             _ if flag == RenameFlag::Exchange => Ok(false),
@@ -256,7 +342,14 @@ impl NodeDriver {
         }
     }
 
-    async fn open(&mut self, fs: &FileSystem, node: usize, slot: u8, path: &str, how: OpenHow) -> Outcome {
+    async fn open(
+        &mut self,
+        fs: &FileSystem,
+        node: usize,
+        slot: u8,
+        path: &str,
+        how: OpenHow,
+    ) -> Outcome {
         let found = match Self::walk(fs, path, false).await {
             Err(ENOENT) if how.create => None,
             found => Some(found?),
@@ -266,29 +359,56 @@ impl NodeDriver {
             Some(found) => {
                 match found.kind {
                     NodeKind::Symlink => return Err(ELOOP),
-                    NodeKind::CharDevice | NodeKind::BlockDevice | NodeKind::Socket => return Err(ENXIO),
-                    NodeKind::Directory if how.write || how.create || how.truncate => return Err(EISDIR),
+                    NodeKind::CharDevice | NodeKind::BlockDevice | NodeKind::Socket => {
+                        return Err(ENXIO);
+                    }
+                    NodeKind::Directory if how.write || how.create || how.truncate => {
+                        return Err(EISDIR);
+                    }
                     _ => {}
                 }
                 if how.truncate {
-                    let change = SetAttributes { size: Some(0), ..SetAttributes::default() };
-                    fs.set_attributes(&Self::caller(), found.ino, change).await.map_err(|e| err(&e))?;
+                    let change = SetAttributes {
+                        size: Some(0),
+                        ..SetAttributes::default()
+                    };
+                    fs.set_attributes(&Self::caller(), found.ino, change)
+                        .await
+                        .map_err(|e| err(&e))?;
                 }
                 found
             }
             None => match Self::make(fs, path, NewNode::File, 0o644).await {
-                // The file has appeared since the lookup. Another node created it, or this node was cut off and its last
-                // changes were undone. The shell then returns ESTALE, and the kernel looks the name up again.
-                Err(EEXIST) if !how.exclusive => return Box::pin(self.open(fs, node, slot, path, how)).await,
+                // The file has appeared since the lookup. Another node created it, or this node was
+                // cut off and its last changes were undone. The shell then returns ESTALE, and the
+                // kernel looks the name up again.
+                Err(EEXIST) if !how.exclusive => {
+                    return Box::pin(self.open(fs, node, slot, path, how)).await;
+                }
                 made => made?,
             },
         };
-        fs.open(file.ino, OpenFlags { read: how.read, write: how.write, append: how.append }).await.map_err(|e| err(&e))?;
+        fs.open(
+            file.ino,
+            OpenFlags {
+                read: how.read,
+                write: how.write,
+                append: how.append,
+            },
+        )
+        .await
+        .map_err(|e| err(&e))?;
         self.fill(fs, (node, slot), &file, how).await
     }
 
     /// Opens an inode in a slot, and closes what was open there.
-    async fn fill(&mut self, fs: &FileSystem, slot: (usize, u8), file: &Attributes, how: OpenHow) -> Outcome {
+    async fn fill(
+        &mut self,
+        fs: &FileSystem,
+        slot: (usize, u8),
+        file: &Attributes,
+        how: OpenHow,
+    ) -> Outcome {
         if let Some((old, ..)) = self.slots.insert(slot, (file.ino, file.generation, how)) {
             fs.close(old).await.map_err(|e| err(&e))?;
         }
@@ -328,7 +448,8 @@ impl Driver for NodeDriver {
         let moved = self.top.as_ref().map(|top| below(top, op.clone()));
         let op = moved.as_ref().unwrap_or(op);
         match self.attempt(node, op).await {
-            // The inode behind a name has disappeared meanwhile. The kernel walks the path again, but only once.
+            // The inode behind a name has disappeared meanwhile. The kernel walks the path again,
+            // but only once.
             Err(ESTALE) if op.has_path() => self.attempt(node, op).await,
             outcome => outcome,
         }
@@ -337,17 +458,32 @@ impl Driver for NodeDriver {
 
 impl NodeDriver {
     async fn attempt(&mut self, node: usize, op: &Op) -> Outcome {
-        let Some(fs) = self.nodes[node].as_ref().map(|fs| fs.for_call(None)) else { return Err(EIO) };
-        fs.call().filter(|_| self.is_of_service).inspect(|call| call.set_of_service());
+        let Some(fs) = self.nodes[node].as_ref().map(|fs| fs.for_call(None)) else {
+            return Err(EIO);
+        };
+        fs.call()
+            .filter(|_| self.is_of_service)
+            .inspect(|call| call.set_of_service());
         let done = |result: Result<(), FsError>| result.map(|()| Reply::Done).map_err(|e| err(&e));
         let caller = Self::caller();
         match op {
             // Only the kernel checks permissions, and this driver has none.
             Op::As { .. } => Err(EINVAL),
-            Op::Mkdir { path, mode } => Self::make(&fs, path, NewNode::Directory, *mode).await.map(|_| Reply::Done),
+            Op::Mkdir { path, mode } => Self::make(&fs, path, NewNode::Directory, *mode)
+                .await
+                .map(|_| Reply::Done),
             Op::Mknod { path, fifo, mode } => {
-                let what = if *fifo { NewNode::Special { kind: NodeKind::Fifo, rdev: 0 } } else { NewNode::File };
-                Self::make(&fs, path, what, *mode).await.map(|_| Reply::Done)
+                let what = if *fifo {
+                    NewNode::Special {
+                        kind: NodeKind::Fifo,
+                        rdev: 0,
+                    }
+                } else {
+                    NewNode::File
+                };
+                Self::make(&fs, path, what, *mode)
+                    .await
+                    .map(|_| Reply::Done)
             }
             Op::MknodSpecial { path, what, mode } => {
                 let kind = match what {
@@ -355,16 +491,23 @@ impl NodeDriver {
                     Special::BlockDevice => NodeKind::BlockDevice,
                     Special::Socket => NodeKind::Socket,
                 };
-                Self::make(&fs, path, NewNode::Special { kind, rdev: 0x107 }, *mode).await.map(|_| Reply::Done)
+                Self::make(&fs, path, NewNode::Special { kind, rdev: 0x107 }, *mode)
+                    .await
+                    .map(|_| Reply::Done)
             }
             Op::Symlink { target, path } => {
-                Self::make(&fs, path, NewNode::Symlink(target.as_bytes()), 0o777).await.map(|_| Reply::Done)
+                Self::make(&fs, path, NewNode::Symlink(target.as_bytes()), 0o777)
+                    .await
+                    .map(|_| Reply::Done)
             }
             Op::Link { from, to } => {
                 let ino = Self::walk(&fs, from, false).await?.ino;
                 let (dir, name) = Self::parent(&fs, to).await?;
                 Self::must_not_exist(&fs, dir, name).await?;
-                fs.link(ino, dir, name.as_bytes()).await.map(|_| Reply::Done).map_err(|e| err(&e))
+                fs.link(ino, dir, name.as_bytes())
+                    .await
+                    .map(|_| Reply::Done)
+                    .map_err(|e| err(&e))
             }
             Op::Unlink { path } => {
                 let (dir, name) = Self::parent(&fs, path).await?;
@@ -387,19 +530,45 @@ impl NodeDriver {
                     RenameFlag::Whiteout => RenameFlags::Whiteout,
                     RenameFlag::WhiteoutNoReplace => RenameFlags::WhiteoutNoReplace,
                 };
-                done(fs.rename(&caller, from, from_name.as_bytes(), to, to_name.as_bytes(), flags).await)
+                done(
+                    fs.rename(
+                        &caller,
+                        from,
+                        from_name.as_bytes(),
+                        to,
+                        to_name.as_bytes(),
+                        flags,
+                    )
+                    .await,
+                )
             }
             Op::Open { slot, path, how } => self.open(&fs, node, *slot, path, *how).await,
             Op::OpenNameless { slot, dir, mode } => {
                 let dir = Self::walk(&fs, dir, true).await?;
-                let made = fs.make_nameless(&caller, dir.ino, *mode).await.map_err(|e| err(&e))?;
-                self.fill(&fs, (node, *slot), &made, OpenHow { read: true, write: true, ..OpenHow::default() }).await
+                let made = fs
+                    .make_nameless(&caller, dir.ino, *mode)
+                    .await
+                    .map_err(|e| err(&e))?;
+                self.fill(
+                    &fs,
+                    (node, *slot),
+                    &made,
+                    OpenHow {
+                        read: true,
+                        write: true,
+                        ..OpenHow::default()
+                    },
+                )
+                .await
             }
             Op::LinkOpen { slot, to } => {
                 let (ino, _) = self.slot(&fs, node, *slot)?;
                 let (dir, name) = Self::parent(&fs, to).await?;
                 Self::must_not_exist(&fs, dir, name).await?;
-                fs.link(ino, dir, name.as_bytes()).await.map(|_| Reply::Done).map_err(|e| err(&e))
+                fs.link(ino, dir, name.as_bytes())
+                    .await
+                    .map(|_| Reply::Done)
+                    .map_err(|e| err(&e))
             }
             Op::Close { slot } => {
                 let (ino, ..) = self.slots.remove(&(node, *slot)).ok_or(EBADF)?;
@@ -414,7 +583,10 @@ impl NodeDriver {
                 // The kernel splits a large read into several, until one returns fewer bytes.
                 while bytes.len() < *len as usize {
                     let want = (*len as usize - bytes.len()).min(1 << 20) as u32;
-                    let part = fs.read(ino, offset + bytes.len() as u64, want).await.map_err(|e| err(&e))?;
+                    let part = fs
+                        .read(ino, offset + bytes.len() as u64, want)
+                        .await
+                        .map_err(|e| err(&e))?;
                     let part = part.contiguous();
                     bytes.extend_from_slice(&part);
                     if part.len() < want as usize {
@@ -423,20 +595,37 @@ impl NodeDriver {
                 }
                 Ok(Reply::Bytes(bytes))
             }
-            Op::Write { slot, offset, len, fill } => {
+            Op::Write {
+                slot,
+                offset,
+                len,
+                fill,
+            } => {
                 let (ino, how) = self.writable(&fs, node, *slot, EBADF)?;
                 if *len == 0 {
                     return Ok(Reply::Written(0));
                 }
-                let at = if how.append { At::End } else { At::Offset(*offset) };
+                let at = if how.append {
+                    At::End
+                } else {
+                    At::Offset(*offset)
+                };
                 let bytes = pattern(*fill, 0, *len as usize);
-                fs.write(ino, at, Payload::new(*offset, &bytes), false).await.map_err(|e| err(&e))?;
+                fs.write(ino, at, Payload::new(*offset, &bytes), false)
+                    .await
+                    .map_err(|e| err(&e))?;
                 Ok(Reply::Written(u64::from(*len)))
             }
             Op::Truncate { slot, size } => {
                 let (ino, _) = self.writable(&fs, node, *slot, EINVAL)?;
-                let change = SetAttributes { size: Some(*size), ..SetAttributes::default() };
-                fs.set_attributes(&caller, ino, change).await.map(|_| Reply::Done).map_err(|e| err(&e))
+                let change = SetAttributes {
+                    size: Some(*size),
+                    ..SetAttributes::default()
+                };
+                fs.set_attributes(&caller, ino, change)
+                    .await
+                    .map(|_| Reply::Done)
+                    .map_err(|e| err(&e))
             }
             Op::TruncatePath { path, size } => {
                 let found = Self::walk(&fs, path, true).await?;
@@ -445,29 +634,55 @@ impl NodeDriver {
                     NodeKind::Directory => return Err(EISDIR),
                     _ => return Err(EINVAL),
                 }
-                let change = SetAttributes { size: Some(*size), ..SetAttributes::default() };
-                fs.set_attributes(&caller, found.ino, change).await.map(|_| Reply::Done).map_err(|e| err(&e))
+                let change = SetAttributes {
+                    size: Some(*size),
+                    ..SetAttributes::default()
+                };
+                fs.set_attributes(&caller, found.ino, change)
+                    .await
+                    .map(|_| Reply::Done)
+                    .map_err(|e| err(&e))
             }
             Op::Seek { slot, offset, data } => {
                 let (ino, _) = self.slot(&fs, node, *slot)?;
                 let what = if *data { Seek::Data } else { Seek::Hole };
-                fs.seek(ino, *offset, what).await.map(Reply::At).map_err(|e| err(&e))
+                fs.seek(ino, *offset, what)
+                    .await
+                    .map(Reply::At)
+                    .map_err(|e| err(&e))
             }
-            Op::Copy { from, from_offset, to, to_offset, len } => {
+            Op::Copy {
+                from,
+                from_offset,
+                to,
+                to_offset,
+                len,
+            } => {
                 let (source, how) = self.slot(&fs, node, *from)?;
                 let (target, to_how) = self.slot(&fs, node, *to)?;
                 if !how.read || !to_how.write || to_how.append {
                     return Err(EBADF);
                 }
-                // Like the kernel, copy no further than the end of the source, and refuse overlapping ranges.
+                // Like the kernel, copy no further than the end of the source, and refuse
+                // overlapping ranges.
                 let size = fs.attributes(source).await.map_err(|e| err(&e))?.size;
                 let len = u64::from(*len).min(size.saturating_sub(*from_offset));
-                if source == target && from_offset.max(to_offset) < &(from_offset.min(to_offset) + len) {
+                if source == target
+                    && from_offset.max(to_offset) < &(from_offset.min(to_offset) + len)
+                {
                     return Err(EINVAL);
                 }
                 let mut done = 0;
                 while done < len {
-                    let copied = fs.copy_range(source, from_offset + done, target, to_offset + done, len - done).await;
+                    let copied = fs
+                        .copy_range(
+                            source,
+                            from_offset + done,
+                            target,
+                            to_offset + done,
+                            len - done,
+                        )
+                        .await;
                     match copied.map_err(|e| err(&e))? {
                         0 => break,
                         n => done += n,
@@ -475,7 +690,12 @@ impl NodeDriver {
                 }
                 Ok(Reply::Written(done))
             }
-            Op::Fallocate { slot, what, offset, len } => {
+            Op::Fallocate {
+                slot,
+                what,
+                offset,
+                len,
+            } => {
                 let (ino, _) = self.writable(&fs, node, *slot, EBADF)?;
                 let (what, keep_size) = match what {
                     Fallocate::Allocate => (Allocate::Reserve, false),
@@ -491,7 +711,10 @@ impl NodeDriver {
             }
             Op::Fstat { slot } => {
                 let (ino, _) = self.slot(&fs, node, *slot)?;
-                fs.attributes(ino).await.map(|a| stat(&a)).map_err(|e| err(&e))
+                fs.attributes(ino)
+                    .await
+                    .map(|a| stat(&a))
+                    .map_err(|e| err(&e))
             }
             Op::Stat { path } => Self::walk(&fs, path, false).await.map(|a| stat(&a)),
             Op::Readlink { path } => {
@@ -520,11 +743,16 @@ impl NodeDriver {
                         left -= 1;
                         cookie = entry.next_cookie;
                         if entry.name != "." && entry.name != ".." {
-                            names.push((String::from_utf8_lossy(&entry.name).into_owned(), kind(entry.kind)));
+                            names.push((
+                                String::from_utf8_lossy(&entry.name).into_owned(),
+                                kind(entry.kind),
+                            ));
                         }
                         true
                     };
-                    fs.read_directory(dir.ino, from, &mut take, Detail::Names).await.map_err(|e| err(&e))?;
+                    fs.read_directory(dir.ino, from, &mut take, Detail::Names)
+                        .await
+                        .map_err(|e| err(&e))?;
                 }
                 names.sort();
                 Ok(Reply::Names(names))
@@ -537,33 +765,80 @@ impl NodeDriver {
                 done(fs.fsync_directory(dir.ino).await)
             }
             Op::Chmod { path, mode } => {
-                Self::change(&fs, path, SetAttributes { mode: Some(*mode), ..SetAttributes::default() }).await
+                Self::change(
+                    &fs,
+                    path,
+                    SetAttributes {
+                        mode: Some(*mode),
+                        ..SetAttributes::default()
+                    },
+                )
+                .await
             }
             Op::Chown { path, uid, gid } => {
-                Self::change(&fs, path, SetAttributes { uid: Some(*uid), gid: Some(*gid), ..SetAttributes::default() }).await
+                Self::change(
+                    &fs,
+                    path,
+                    SetAttributes {
+                        uid: Some(*uid),
+                        gid: Some(*gid),
+                        ..SetAttributes::default()
+                    },
+                )
+                .await
             }
             Op::Utimes { path, mtime } => {
-                let to = Time { seconds: i64::from(*mtime), nanos: 0 };
-                Self::change(&fs, path, SetAttributes { mtime: Some(SetTime::To(to)), ..SetAttributes::default() }).await
+                let to = Time {
+                    seconds: i64::from(*mtime),
+                    nanos: 0,
+                };
+                Self::change(
+                    &fs,
+                    path,
+                    SetAttributes {
+                        mtime: Some(SetTime::To(to)),
+                        ..SetAttributes::default()
+                    },
+                )
+                .await
             }
-            Op::SetXattr { path, name, fill, len, how } => {
+            Op::SetXattr {
+                path,
+                name,
+                fill,
+                len,
+                how,
+            } => {
                 let ino = Self::attributed(&fs, path, name, EPERM).await?;
                 let mode = match how {
                     XattrHow::Any => SetMode::Any,
                     XattrHow::Create => SetMode::Create,
                     XattrHow::Replace => SetMode::Replace,
                 };
-                done(fs.set_xattr(ino, name.as_bytes(), &pattern(*fill, 0, *len as usize), mode).await)
+                done(
+                    fs.set_xattr(
+                        ino,
+                        name.as_bytes(),
+                        &pattern(*fill, 0, *len as usize),
+                        mode,
+                    )
+                    .await,
+                )
             }
             Op::GetXattr { path, name } => {
                 let ino = Self::attributed(&fs, path, name, ENODATA).await?;
-                fs.get_xattr(ino, name.as_bytes()).await.map(Reply::Bytes).map_err(|e| err(&e))
+                fs.get_xattr(ino, name.as_bytes())
+                    .await
+                    .map(Reply::Bytes)
+                    .map_err(|e| err(&e))
             }
             Op::ListXattr { path } => {
                 let ino = Self::walk(&fs, path, true).await?.ino;
                 let list = fs.list_xattr(ino, true).await.map_err(|e| err(&e))?;
                 let names = list.split(|b| *b == 0).filter(|n| !n.is_empty());
-                let mut names: Vec<_> = names.map(|n| String::from_utf8_lossy(n).into_owned()).collect();
+                let mut names: Vec<_> = names
+                    .map(|n| String::from_utf8_lossy(n).into_owned())
+                    .collect();
                 names.sort();
                 Ok(Reply::Attributes(names))
             }
@@ -574,7 +849,10 @@ impl NodeDriver {
             }
             Op::GetAcl { path, default } => {
                 let ino = Self::walk(&fs, path, true).await?.ino;
-                fs.get_xattr(ino, Acl::attribute(*default).as_bytes()).await.map(Reply::Bytes).map_err(|e| err(&e))
+                fs.get_xattr(ino, Acl::attribute(*default).as_bytes())
+                    .await
+                    .map(Reply::Bytes)
+                    .map_err(|e| err(&e))
             }
             Op::RemoveXattr { path, name } => {
                 let ino = Self::attributed(&fs, path, name, EPERM).await?;

@@ -1,8 +1,9 @@
-//! Runs one operation at a time on changing nodes, and compares each with the oracle. Nodes fail meanwhile, but clients must
-//! not notice. Before a node fails, its changes are made durable, so nothing may be lost.
+//! Runs one operation at a time on changing nodes, and compares each with the oracle. Nodes fail
+//! meanwhile, but clients must not notice. Before a node fails, its changes are made durable, so
+//! nothing may be lost.
 //!
-//! While the pool has space, a node is cut off with unwritten changes, open files and a call in progress. The others then work in
-//! a second tree, so the node must keep everything.
+//! While the pool has space, a node is cut off with unwritten changes, open files and a call in
+//! progress. The others then work in a second tree, so the node must keep everything.
 
 use super::disks::{self, Disks};
 use super::snapshots::{self, Album};
@@ -18,7 +19,8 @@ use std::time::Duration;
 
 /// The directories of the two trees.
 const TOPS: [&str; 2] = ["main", "side"];
-/// The others stay out of an absent node's way for a minute. A run with fewer operations than this takes less.
+/// The others stay out of an absent node's way for a minute. A run with fewer operations than this
+/// takes less.
 const SIDE_STEPS_MAX: u64 = 20;
 
 /// The tree in which the others work while a node is absent.
@@ -33,20 +35,37 @@ impl Side {
     async fn new(world: &World, seed: u64, profile: Profile) -> Result<Side, String> {
         let mut driver = NodeDriver::new(vec![world.fs(0)]);
         for top in TOPS {
-            timed(&mut driver, 0, &Op::Mkdir { path: top.into(), mode: 0o755 })
-                .await?
-                .map_err(|e| format!("mkdir: errno {e}"))?;
+            timed(
+                &mut driver,
+                0,
+                &Op::Mkdir {
+                    path: top.into(),
+                    mode: 0o755,
+                },
+            )
+            .await?
+            .map_err(|e| format!("mkdir: errno {e}"))?;
         }
         sync(&driver, 0).await?;
-        Ok(Side { generator: Generator::new(!seed, profile), oracle: Oracle::new(), comparer: Comparer::default() })
+        Ok(Side {
+            generator: Generator::new(!seed, profile),
+            oracle: Oracle::new(),
+            comparer: Comparer::default(),
+        })
     }
 
     async fn work(&mut self, world: &mut World, nodes: &[usize]) -> Result<(), String> {
-        let mut driver = NodeDriver::new((0..world.len()).map(|n| world.fs(n)).collect()).below(Some(TOPS[1]));
+        let mut driver =
+            NodeDriver::new((0..world.len()).map(|n| world.fs(n)).collect()).below(Some(TOPS[1]));
         for _ in 0..world.rng.below(SIDE_STEPS_MAX) {
             let Step { node, op } = self.generator.next_step_on(nodes);
-            let (right, got) = (self.oracle.run(node, &op), timed(&mut driver, node, &op).await?);
-            self.comparer.compare(&op, &right, &got).map_err(|e| format!("on n{}, beside an absent node: {e}", node + 1))?;
+            let (right, got) = (
+                self.oracle.run(node, &op),
+                timed(&mut driver, node, &op).await?,
+            );
+            self.comparer
+                .compare(&op, &right, &got)
+                .map_err(|e| format!("on n{}, beside an absent node: {e}", node + 1))?;
             pause(&mut world.rng, 300).await;
         }
         for node in nodes.iter().copied() {
@@ -80,26 +99,64 @@ struct Run<'a> {
 ///
 /// # Errors
 /// The first difference, or an expected event that did not happen.
-pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool, mut album: Option<Album>) -> Result<(), String> {
+pub async fn run(
+    world: &mut World,
+    seed: u64,
+    steps: usize,
+    faults: bool,
+    mut album: Option<Album>,
+) -> Result<(), String> {
     let nodes = world.len();
-    let profile = Profile { nodes, limit: true, ..Profile::default() };
+    let profile = Profile {
+        nodes,
+        limit: true,
+        ..Profile::default()
+    };
     // A reserved file system has so few regions that the others need those of the absent node.
-    let side = if faults && world.is_pooled() { Some(Side::new(world, seed, profile).await?) } else { None };
+    let side = if faults && world.is_pooled() {
+        Some(Side::new(world, seed, profile).await?)
+    } else {
+        None
+    };
     let top = side.as_ref().map(|_| TOPS[0]);
     album.iter_mut().for_each(|album| album.top = top);
     let driver = NodeDriver::new((0..nodes).map(|n| world.fs(n)).collect()).below(top);
-    let (generator, oracle, comparer) = (Generator::new(seed, profile), Oracle::new(), Comparer::default());
-    let mut run = Run { world, driver, generator, oracle, comparer, album, side, disks: Disks::default(), away: None };
+    let (generator, oracle, comparer) = (
+        Generator::new(seed, profile),
+        Oracle::new(),
+        Comparer::default(),
+    );
+    let mut run = Run {
+        world,
+        driver,
+        generator,
+        oracle,
+        comparer,
+        album,
+        side,
+        disks: Disks::default(),
+        away: None,
+    };
     for at in 0..steps {
         if faults && run.world.rng.below(12) == 0 {
-            run.fault().await.map_err(|e| format!("before step {at}: {e}"))?;
+            run.fault()
+                .await
+                .map_err(|e| format!("before step {at}: {e}"))?;
         }
         let world = &mut *run.world;
-        let usable: Vec<usize> = world.up().into_iter().filter(|n| run.away != Some(*n)).collect();
+        let usable: Vec<usize> = world
+            .up()
+            .into_iter()
+            .filter(|n| run.away != Some(*n))
+            .collect();
         let Step { node, op } = run.generator.next_step_on(&usable);
         let right = run.oracle.run(node, &op);
-        let got = timed(&mut run.driver, node, &op).await.map_err(|e| format!("step {at}: {e}\n{}", world.dump()))?;
-        run.comparer.compare(&op, &right, &got).map_err(|e| format!("step {at} on n{}: {e}\n{}", node + 1, world.dump()))?;
+        let got = timed(&mut run.driver, node, &op)
+            .await
+            .map_err(|e| format!("step {at}: {e}\n{}", world.dump()))?;
+        run.comparer
+            .compare(&op, &right, &got)
+            .map_err(|e| format!("step {at} on n{}: {e}\n{}", node + 1, world.dump()))?;
         world.cover("operation");
         if got.is_ok() {
             world.cover("operation succeeded");
@@ -115,24 +172,39 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool, mut a
         }
     }
     run.end().await?;
-    let Run { world, mut driver, mut oracle, mut comparer, album, .. } = run;
+    let Run {
+        world,
+        mut driver,
+        mut oracle,
+        mut comparer,
+        album,
+        ..
+    } = run;
     album.unwrap_or_default().check_all(world).await?;
     for node in 0..nodes {
         let compared = compare_trees(&mut driver, node, &mut oracle, &mut comparer);
-        let compared = tokio::time::timeout(PATIENCE, compared).await.map_err(|_| "comparing the trees does not finish")?;
+        let compared = tokio::time::timeout(PATIENCE, compared)
+            .await
+            .map_err(|_| "comparing the trees does not finish")?;
         compared.map_err(|e| format!("at the end, on n{}: {e}", node + 1))?;
     }
     comparer.check_identities(|ino| oracle.is_live(ino))
 }
 
 async fn timed(driver: &mut NodeDriver, node: usize, op: &Op) -> Result<Outcome, String> {
-    tokio::time::timeout(PATIENCE, driver.run(node, op)).await.map_err(|_| format!("{op:?} on n{} does not finish", node + 1))
+    tokio::time::timeout(PATIENCE, driver.run(node, op))
+        .await
+        .map_err(|_| format!("{op:?} on n{} does not finish", node + 1))
 }
 
 /// Makes all changes of a node durable.
 async fn sync(driver: &NodeDriver, node: usize) -> Result<(), String> {
-    let Some(fs) = driver.fs(node) else { return Ok(()) };
-    let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not finish", node + 1))?;
+    let Some(fs) = driver.fs(node) else {
+        return Ok(());
+    };
+    let synced = tokio::time::timeout(PATIENCE, fs.sync())
+        .await
+        .map_err(|_| format!("sync on n{} does not finish", node + 1))?;
     synced.map_err(|e| format!("sync on n{}: {e}", node + 1))
 }
 
@@ -150,7 +222,9 @@ impl Run<'_> {
             self.succeed(node).await?;
             self.world.end_leaving().await?;
         }
-        self.world.until("all copies are in sync", World::in_sync).await?;
+        self.world
+            .until("all copies are in sync", World::in_sync)
+            .await?;
         self.world.settled().await?;
         self.all_up()
     }
@@ -158,7 +232,8 @@ impl Run<'_> {
     /// Passes the file systems of all running nodes to the driver.
     fn all_up(&mut self) -> Result<(), String> {
         for node in self.world.up() {
-            self.driver.up(node, self.world.fs(node).ok_or("no file system")?);
+            self.driver
+                .up(node, self.world.fs(node).ok_or("no file system")?);
         }
         Ok(())
     }
@@ -203,15 +278,28 @@ impl Run<'_> {
         match self.world.rng.below(14) {
             0..=3 if spare && self.away.is_none() => {
                 self.end_programs(victim).await?;
-                if self.world.rng.percent(50) { self.world.kill(victim) } else { self.world.power_off(victim) }
+                if self.world.rng.percent(50) {
+                    self.world.kill(victim)
+                } else {
+                    self.world.power_off(victim)
+                }
             }
             0..=5 if !down.is_empty() => self.bring_back(&down).await?,
-            6 | 7 if calm && spare && self.side.is_some() && self.world.is_steady() && self.world.has_space() => {
-                self.absence(victim).await.map_err(|e| format!("{e}\n{}", self.world.dump()))?;
+            6 | 7
+                if calm
+                    && spare
+                    && self.side.is_some()
+                    && self.world.is_steady()
+                    && self.world.has_space() =>
+            {
+                self.absence(victim)
+                    .await
+                    .map_err(|e| format!("{e}\n{}", self.world.dump()))?;
             }
             6 | 7 if calm && spare => {
                 sync(&self.driver, victim).await?;
-                // The others continue in the same tree, and may remove the node's open files. The oracle does not model that.
+                // The others continue in the same tree, and may remove the node's open files. The
+                // oracle does not model that.
                 self.generator.node_died(victim);
                 self.oracle.close_all(victim);
                 self.driver.close_all(victim).await;
@@ -241,16 +329,33 @@ impl Run<'_> {
 
     /// Cuts a node off in the middle of its work, and lets it return.
     async fn absence(&mut self, victim: usize) -> Result<(), String> {
-        let Run { world, driver, generator, oracle, comparer, album, side: Some(side), .. } = self else { return Ok(()) };
+        let Run {
+            world,
+            driver,
+            generator,
+            oracle,
+            comparer,
+            album,
+            side: Some(side),
+            ..
+        } = self
+        else {
+            return Ok(());
+        };
         let others = Vec::from_iter((0..world.len()).filter(|node| *node != victim));
         let (known, before) = (world.taps.lock().returns.len(), 1 + world.rng.below(12));
         // A snapshot needs a tree that stands still.
-        let (taker, has_calls) = (world.node(others[0]).ok_or("a node is down")?, album.is_none() || world.rng.percent(50));
+        let (taker, has_calls) = (
+            world.node(others[0]).ok_or("a node is down")?,
+            album.is_none() || world.rng.percent(50),
+        );
         let mut work = async |steps| {
             for _ in 0..steps {
                 let Step { node, op } = generator.next_step_on(&[victim]);
                 let (right, got) = (oracle.run(node, &op), timed(driver, node, &op).await?);
-                comparer.compare(&op, &right, &got).map_err(|e| format!("on n{}, around its absence: {e}", node + 1))?;
+                comparer
+                    .compare(&op, &right, &got)
+                    .map_err(|e| format!("on n{}, around its absence: {e}", node + 1))?;
             }
             Ok::<(), String>(())
         };
@@ -259,24 +364,35 @@ impl Run<'_> {
             pause(&mut world.rng, 10).await;
             world.isolate(victim);
             world.declared_dead(victim).await?;
-            let snapshot_point = (!has_calls).then(|| tokio::spawn(snapshots::take(taker, world.rng.next_u64())));
+            let snapshot_point =
+                (!has_calls).then(|| tokio::spawn(snapshots::take(taker, world.rng.next_u64())));
             side.work(world, &others).await?;
             world.heal();
             world.returned().await.map(|()| snapshot_point)
         };
-        let (worked, snapshot_point) = tokio::join!(biased; work(if has_calls { 12 } else { 0 }), away);
+        let (worked, snapshot_point) =
+            tokio::join!(biased; work(if has_calls { 12 } else { 0 }), away);
         let snapshot_point = snapshot_point?;
-        if let Some((_, report)) = world.taps.lock().returns[known..].iter().find(|(_, report)| report.dropped > 0) {
-            return Err(format!("no other node has used the files of n{}, but its return ends with {report:?}", victim + 1));
+        if let Some((_, report)) = world.taps.lock().returns[known..]
+            .iter()
+            .find(|(_, report)| report.dropped > 0)
+        {
+            return Err(format!(
+                "no other node has used the files of n{}, but its return ends with {report:?}",
+                victim + 1
+            ));
         }
         if let Some((album, snapshot_point)) = album.as_mut().zip(snapshot_point) {
-            let taken = tokio::time::timeout(PATIENCE, snapshot_point).await.map_err(|_| "a snapshot does not finish")?;
+            let taken = tokio::time::timeout(PATIENCE, snapshot_point)
+                .await
+                .map_err(|_| "a snapshot does not finish")?;
             album.add(world, taken.map_err(|e| e.to_string())?, oracle, comparer)?;
         }
         worked
     }
 
-    /// Restarts the nodes that are down. Before that, the run may damage their disks or replace a whole machine.
+    /// Restarts the nodes that are down. Before that, the run may damage their disks or replace a
+    /// whole machine.
     async fn bring_back(&mut self, down: &[usize]) -> Result<(), String> {
         let mut spoilt = None;
         for node in down.iter().copied() {
@@ -303,7 +419,9 @@ impl Run<'_> {
         }
         self.all_up()?;
         if self.world.rng.percent(30) {
-            self.world.until("all copies are in sync", World::in_sync).await?;
+            self.world
+                .until("all copies are in sync", World::in_sync)
+                .await?;
             self.world.cover("resync");
         }
         Ok(())
@@ -320,11 +438,21 @@ impl Run<'_> {
             self.oracle.close_all(node);
         }
         // When all nodes are down, only the epochs reveal that a disk was restored.
-        let (node, whole) = (self.world.rng.below(nodes as u64) as usize, self.world.in_sync() && self.world.copies() > 1);
-        let known = self.world.config().and_then(|config| config.nodes.get(&self.world.id(node)).map(|n| n.recovered));
+        let (node, whole) = (
+            self.world.rng.below(nodes as u64) as usize,
+            self.world.in_sync() && self.world.copies() > 1,
+        );
+        let known = self
+            .world
+            .config()
+            .and_then(|config| config.nodes.get(&self.world.id(node)).map(|n| n.recovered));
         self.world.blackout();
         match self.world.rng.below(10) {
-            0..=5 if whole => self.disks.restore(self.world, node, known.unwrap_or(Epoch(0))).await?,
+            0..=5 if whole => {
+                self.disks
+                    .restore(self.world, node, known.unwrap_or(Epoch(0)))
+                    .await?
+            }
             6 | 7 if nodes > 1 => self.world.swap_disks(node, (node + 1) % nodes),
             _ => {}
         }

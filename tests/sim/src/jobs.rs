@@ -1,6 +1,8 @@
-//! The programs of the mode `absences`. Each has a directory of its own, with one unwritten change or one lock.
+//! The programs of the mode `absences`. Each has a directory of its own, with one unwritten change
+//! or one lock.
 //!
-//! A job remembers what the other nodes have seen and done during the absence. So it knows what its node may keep and must keep.
+//! A job remembers what the other nodes have seen and done during the absence. So it knows what its
+//! node may keep and must keep.
 //!
 //! Excludes: the faults (`absences`).
 
@@ -19,8 +21,8 @@ use sld::locks::{LockAnswer, LockKind, LockRange, LockSpace, LockTarget, Wait};
 use std::future::pending;
 use std::sync::Arc;
 
-/// The sizes of a file before its change, and after the write of another node. Each change has yet another size, so a look-up
-/// tells whether the disks have it.
+/// The sizes of a file before its change, and after the write of another node. Each change has yet
+/// another size, so a look-up tells whether the disks have it.
 const OLD: u32 = 5000;
 const THEIRS: u32 = 30_000;
 
@@ -40,8 +42,15 @@ pub(super) enum Change {
 }
 
 impl Change {
-    pub(super) const ALL: [Change; 7] =
-        [Change::Overwrite, Change::Serve, Change::Extend, Change::Truncate, Change::Create, Change::Remove, Change::Replace];
+    pub(super) const ALL: [Change; 7] = [
+        Change::Overwrite,
+        Change::Serve,
+        Change::Extend,
+        Change::Truncate,
+        Change::Create,
+        Change::Remove,
+        Change::Replace,
+    ];
 
     fn size(self) -> Option<u32> {
         match self {
@@ -77,18 +86,37 @@ impl Shell {
     }
 
     pub(super) async fn must(&mut self, op: Op) -> Result<Reply, String> {
-        self.run(&op).await?.map_err(|error| format!("{op:?} fails with errno {error}"))
+        self.run(&op)
+            .await?
+            .map_err(|error| format!("{op:?} fails with errno {error}"))
     }
 
     pub(super) async fn open(&mut self, path: &str) -> Result<(), String> {
-        let how = OpenHow { write: true, create: true, ..OpenHow::default() };
-        self.must(Op::Open { slot: 0, path: path.into(), how }).await.map(drop)
+        let how = OpenHow {
+            write: true,
+            create: true,
+            ..OpenHow::default()
+        };
+        self.must(Op::Open {
+            slot: 0,
+            path: path.into(),
+            how,
+        })
+        .await
+        .map(drop)
     }
 
     /// Writes a file, and leaves it open.
     pub(super) async fn write(&mut self, path: &str, len: u32) -> Result<(), String> {
         self.open(path).await?;
-        self.must(Op::Write { slot: 0, offset: 0, len, fill: len }).await.map(drop)
+        self.must(Op::Write {
+            slot: 0,
+            offset: 0,
+            len,
+            fill: len,
+        })
+        .await
+        .map(drop)
     }
 
     pub(super) async fn close(&mut self) {
@@ -96,11 +124,28 @@ impl Shell {
     }
 
     pub(super) async fn read(&mut self) -> Result<Contents, String> {
-        match self.run(&Op::Open { slot: 1, path: "f".into(), how: OpenHow { read: true, ..OpenHow::default() } }).await? {
+        match self
+            .run(&Op::Open {
+                slot: 1,
+                path: "f".into(),
+                how: OpenHow {
+                    read: true,
+                    ..OpenHow::default()
+                },
+            })
+            .await?
+        {
             Err(errno::ENOENT) => return Ok(None),
             opened => opened.map_err(|error| format!("an open fails with errno {error}"))?,
         };
-        let Reply::Bytes(bytes) = self.must(Op::Read { slot: 1, offset: 0, len: u32::MAX }).await? else {
+        let Reply::Bytes(bytes) = self
+            .must(Op::Read {
+                slot: 1,
+                offset: 0,
+                len: u32::MAX,
+            })
+            .await?
+        else {
             return Err("a read returns no bytes".into());
         };
         self.must(Op::Close { slot: 1 }).await.map(|_| Some(bytes))
@@ -143,14 +188,32 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Prepares the directory. The caller must make it durable.
-    pub(super) async fn new(world: &World, node: usize, dir: String, change: Change) -> Result<Writer, String> {
+    pub(super) async fn new(
+        world: &World,
+        node: usize,
+        dir: String,
+        change: Change,
+    ) -> Result<Writer, String> {
         let mut shell = Shell::new(world.fs(node), &dir);
-        shell.must(Op::Mkdir { path: String::new(), mode: 0o755 }).await?;
+        shell
+            .must(Op::Mkdir {
+                path: String::new(),
+                mode: 0o755,
+            })
+            .await?;
         if change != Change::Create {
             shell.write("f", OLD).await?;
             shell.close().await;
         }
-        Ok(Writer { change, dir, node, shell, stored: None, fixed: None, is_missed: false })
+        Ok(Writer {
+            change,
+            dir,
+            node,
+            shell,
+            stored: None,
+            fixed: None,
+            is_missed: false,
+        })
     }
 
     pub(super) async fn work(&mut self) -> Result<(), String> {
@@ -160,11 +223,21 @@ impl Writer {
             (_, None) => shell.must(Op::Unlink { path: "f".into() }).await.map(drop),
             (Change::Truncate, _) => {
                 shell.open("f").await?;
-                shell.must(Op::Truncate { slot: 0, size: 0 }).await.map(drop)
+                shell
+                    .must(Op::Truncate { slot: 0, size: 0 })
+                    .await
+                    .map(drop)
             }
             (Change::Replace, Some(len)) => {
                 shell.write("new", len).await?;
-                shell.must(Op::Rename { from: "new".into(), to: "f".into(), flag: RenameFlag::Replace }).await.map(drop)
+                shell
+                    .must(Op::Rename {
+                        from: "new".into(),
+                        to: "f".into(),
+                        flag: RenameFlag::Replace,
+                    })
+                    .await
+                    .map(drop)
             }
             (_, Some(len)) => shell.write("f", len).await,
         }
@@ -172,16 +245,30 @@ impl Writer {
 
     /// Another node looks the file up, which must cost nothing.
     pub(super) async fn look_up(&mut self, world: &World, other: usize) -> Result<(), String> {
-        self.stored = Some(Shell::new(world.fs(other), &self.dir).look_up().await?.map(|(_, size)| size));
+        self.stored = Some(
+            Shell::new(world.fs(other), &self.dir)
+                .look_up()
+                .await?
+                .map(|(_, size)| size),
+        );
         Ok(())
     }
 
     /// Another node reads the file, and may then write it.
-    pub(super) async fn visit(&mut self, world: &World, other: usize, writes: bool) -> Result<(), String> {
+    pub(super) async fn visit(
+        &mut self,
+        world: &World,
+        other: usize,
+        writes: bool,
+    ) -> Result<(), String> {
         let mut shell = Shell::new(world.fs(other), &self.dir);
         if self.change == Change::Create {
             // The look-up of a missing name would be no use.
-            shell.must(Op::Readdir { path: String::new() }).await?;
+            shell
+                .must(Op::Readdir {
+                    path: String::new(),
+                })
+                .await?;
         }
         let seen = shell.read().await?;
         self.is_missed = seen != self.change.size().map(filled);
@@ -194,28 +281,47 @@ impl Writer {
         Ok(())
     }
 
-    /// Overwrites the file's first block behind the back of the shared disk. It stands for work that a reverted machine has forgotten.
+    /// Overwrites the file's first block behind the back of the shared disk. It stands for work
+    /// that a reverted machine has forgotten.
     pub(super) async fn write_in_the_future(&mut self, world: &World) -> Result<(), String> {
-        let (fs, stack) = world.fs(self.node).zip(world.stack(self.node)).ok_or("the node is down")?;
+        let (fs, stack) = world
+            .fs(self.node)
+            .zip(world.stack(self.node))
+            .ok_or("the node is down")?;
         let (ino, _) = self.shell.look_up().await?.ok_or("the file is gone")?;
         let mirrors = stack.mirror().mirrors();
         for (mirror, blocks) in fs.disk().mirrors() {
             for first in (0..blocks).step_by(REGION_BLOCKS as usize) {
-                let tags = mirrors.tags(BlockNo::new(mirror, first), REGION_BLOCKS.min(blocks - first)).await;
+                let tags = mirrors
+                    .tags(
+                        BlockNo::new(mirror, first),
+                        REGION_BLOCKS.min(blocks - first),
+                    )
+                    .await;
                 let mut tags = (first..).zip(tags.map_err(|e| e.to_string())?);
-                let Some((index, (tag, _))) =
-                    tags.find(|(_, (tag, _))| (tag.kind, tag.owner, tag.offset) == (Kind::Data, ino, 0))
-                else {
+                let Some((index, (tag, _))) = tags.find(|(_, (tag, _))| {
+                    (tag.kind, tag.owner, tag.offset) == (Kind::Data, ino, 0)
+                }) else {
                     continue;
                 };
                 let mut contents = filled(OLD);
                 contents[..BLOCK_SIZE].fill(1);
-                let write =
-                    BlockWrite { block: BlockNo::new(mirror, index), len: 1, tag, data: Some(vec![1; BLOCK_SIZE].into()) };
+                let write = BlockWrite {
+                    block: BlockNo::new(mirror, index),
+                    len: 1,
+                    tag,
+                    data: Some(vec![1; BLOCK_SIZE].into()),
+                };
                 // The disks learn from the second group that the first one is complete.
                 for _ in 0..2 {
-                    let group = WriteGroup { writes: vec![write.clone()], fresh_data: false };
-                    mirrors.submit(mirror, group).await.map_err(|e| e.to_string())?;
+                    let group = WriteGroup {
+                        writes: vec![write.clone()],
+                        fresh_data: false,
+                    };
+                    mirrors
+                        .submit(mirror, group)
+                        .await
+                        .map_err(|e| e.to_string())?;
                 }
                 (self.fixed, self.is_missed) = (Some(Some(contents)), true);
                 return Ok(());
@@ -229,30 +335,64 @@ impl Writer {
         let found = size(Shell::new(Some(view), &self.dir).read().await?.as_ref());
         let changed = self.stored.filter(|stored| *stored != found);
         changed.map_or(Ok(()), |stored| {
-            Err(format!("a snapshot has changed from {stored:?} to {found:?} bytes by {:?}", self.change))
+            Err(format!(
+                "a snapshot has changed from {stored:?} to {found:?} bytes by {:?}",
+                self.change
+            ))
         })
     }
 
     /// Checks the file after the return.
-    pub(super) async fn judge(&mut self, world: &mut World, verdict: Verdict) -> Result<(), String> {
-        let mut is_told = self.shell.run(&Op::FsyncDir { path: String::new() }).await?.is_err();
-        is_told |= self.change != Change::Remove && self.shell.run(&Op::Fsync { slot: 0 }).await?.is_err();
+    pub(super) async fn judge(
+        &mut self,
+        world: &mut World,
+        verdict: Verdict,
+    ) -> Result<(), String> {
+        let mut is_told = self
+            .shell
+            .run(&Op::FsyncDir {
+                path: String::new(),
+            })
+            .await?
+            .is_err();
+        is_told |=
+            self.change != Change::Remove && self.shell.run(&Op::Fsync { slot: 0 }).await?.is_err();
         self.shell.close().await;
         let other = world.rng.below(world.len() as u64) as usize;
-        let (own, theirs) = (self.shell.read().await?, Shell::new(world.fs(other), &self.dir).read().await?);
+        let (own, theirs) = (
+            self.shell.read().await?,
+            Shell::new(world.fs(other), &self.dir).read().await?,
+        );
         let is_there = own == self.change.size().map(filled);
         let must_drop = verdict == Verdict::MustDropAll || self.change == Change::Serve;
-        let spares = verdict == Verdict::Keeps || verdict == Verdict::MayLoseSpace && self.change == Change::Overwrite;
+        let spares = verdict == Verdict::Keeps
+            || verdict == Verdict::MayLoseSpace && self.change == Change::Overwrite;
         let wrong = match &self.fixed {
             _ if own != theirs => "two nodes read different bytes",
             Some(fixed) if own != *fixed => "the file has changed after another node had used it",
-            None if must_drop && self.stored.is_some_and(|stored| stored != size(own.as_ref())) => "the node has kept the change",
-            None if spares && !must_drop && (is_told || !is_there) => "no other node has used the file, but the change is lost",
+            None if must_drop
+                && self
+                    .stored
+                    .is_some_and(|stored| stored != size(own.as_ref())) =>
+            {
+                "the node has kept the change"
+            }
+            None if spares && !must_drop && (is_told || !is_there) => {
+                "no other node has used the file, but the change is lost"
+            }
             None if !is_there && !is_told => "the change is lost, but fsync succeeds",
-            _ if self.is_missed && !is_told => "another node has missed the change, but fsync succeeds",
+            _ if self.is_missed && !is_told => {
+                "another node has missed the change, but fsync succeeds"
+            }
             _ => return Ok(()),
         };
-        Err(format!("{wrong}: {:?} in {} on n{} ends with {:?} bytes", self.change, self.dir, self.node + 1, size(own.as_ref())))
+        Err(format!(
+            "{wrong}: {:?} in {} on n{} ends with {:?} bytes",
+            self.change,
+            self.dir,
+            self.node + 1,
+            size(own.as_ref())
+        ))
     }
 }
 
@@ -269,33 +409,89 @@ pub(super) struct Holder {
 }
 
 fn any_kind(rng: &mut Rng) -> LockKind {
-    if rng.percent(50) { LockKind::Read } else { LockKind::Write }
+    if rng.percent(50) {
+        LockKind::Read
+    } else {
+        LockKind::Write
+    }
 }
 
 impl Holder {
     /// Makes a file, and locks it.
     pub(super) async fn new(world: &mut World, node: usize, dir: &str) -> Result<Holder, String> {
         let mut shell = Shell::new(world.fs(node), dir);
-        shell.must(Op::Mkdir { path: String::new(), mode: 0o755 }).await?;
-        shell.must(Op::Mknod { path: "f".into(), fifo: false, mode: 0o644 }).await?;
+        shell
+            .must(Op::Mkdir {
+                path: String::new(),
+                mode: 0o755,
+            })
+            .await?;
+        shell
+            .must(Op::Mknod {
+                path: "f".into(),
+                fifo: false,
+                mode: 0o644,
+            })
+            .await?;
         let object = ObjectId::Inode(shell.look_up().await?.ok_or("the file is gone")?.0);
-        let (target, kind) = (LockTarget { object, space: LockSpace::Flock }, any_kind(&mut world.rng));
-        let holder = Holder { node, target, kind, is_broken: false, has_ended: false, is_told: Arc::default() };
+        let (target, kind) = (
+            LockTarget {
+                object,
+                space: LockSpace::Flock,
+            },
+            any_kind(&mut world.rng),
+        );
+        let holder = Holder {
+            node,
+            target,
+            kind,
+            is_broken: false,
+            has_ended: false,
+            is_told: Arc::default(),
+        };
         let is_told = Arc::downgrade(&holder.is_told);
-        let tell = move |lost: &[ObjectId]| is_told.upgrade().map(|is_told| *is_told.lock() |= lost.contains(&object)).is_some();
-        world.node(node).ok_or("the node is down")?.locks().0.on_lost(Box::new(tell));
-        if holder.lock(world, node, kind).await? { Ok(holder) } else { Err("a new file is locked".into()) }
+        let tell = move |lost: &[ObjectId]| {
+            is_told
+                .upgrade()
+                .map(|is_told| *is_told.lock() |= lost.contains(&object))
+                .is_some()
+        };
+        world
+            .node(node)
+            .ok_or("the node is down")?
+            .locks()
+            .0
+            .on_lost(Box::new(tell));
+        if holder.lock(world, node, kind).await? {
+            Ok(holder)
+        } else {
+            Err("a new file is locked".into())
+        }
     }
 
     async fn lock(&self, world: &World, node: usize, kind: LockKind) -> Result<bool, String> {
         let (locks, _) = world.node(node).ok_or("the node is down")?.locks();
-        let answer = within("a lock", locks.lock(self.target, 1, LockRange::ALL, kind, 1, Wait::No, Box::pin(pending()))).await?;
+        let answer = within(
+            "a lock",
+            locks.lock(
+                self.target,
+                1,
+                LockRange::ALL,
+                kind,
+                1,
+                Wait::No,
+                Box::pin(pending()),
+            ),
+        )
+        .await?;
         Ok(answer.map_err(|e| e.to_string())? == LockAnswer::Done)
     }
 
     async fn unlock(&self, world: &World, node: usize) -> Result<(), String> {
         let (locks, _) = world.node(node).ok_or("the node is down")?.locks();
-        within("an unlock", locks.unlock(self.target, 1, LockRange::ALL)).await?.map_err(|e| e.to_string())
+        within("an unlock", locks.unlock(self.target, 1, LockRange::ALL))
+            .await?
+            .map_err(|e| e.to_string())
     }
 
     /// Another node takes a lock on the file, and releases it.
@@ -303,10 +499,19 @@ impl Holder {
         let kind = any_kind(&mut world.rng);
         if !self.lock(world, other, kind).await? {
             // The locks of a dead node last until the recovery reaches their layer.
-            let is_over = |view: Arc<View>| view.recovered == Layer::Fs && !view.config.up().contains(&world.id(self.node));
-            world.until("the others have recovered", |w| w.view(other).is_some_and(is_over)).await?;
+            let is_over = |view: Arc<View>| {
+                view.recovered == Layer::Fs && !view.config.up().contains(&world.id(self.node))
+            };
+            world
+                .until("the others have recovered", |w| {
+                    w.view(other).is_some_and(is_over)
+                })
+                .await?;
             if !self.lock(world, other, kind).await? {
-                return Err(format!("n{} is dead, but its lock is not free", self.node + 1));
+                return Err(format!(
+                    "n{} is dead, but its lock is not free",
+                    self.node + 1
+                ));
             }
         }
         self.is_broken |= kind == LockKind::Write || self.kind == LockKind::Write;
@@ -327,9 +532,13 @@ impl Holder {
         self.unlock(world, self.node).await?;
         let wrong = match (self.has_ended, is_told) {
             (true, _) | (_, true) if !is_free => "no program has the lock, but it is not free",
-            (false, false) if self.is_broken => "another node has had the lock, but its holder hears nothing",
+            (false, false) if self.is_broken => {
+                "another node has had the lock, but its holder hears nothing"
+            }
             (false, false) if is_free => "two nodes have the lock",
-            (_, true) if has_proof && !self.is_broken => "no other node has had the lock, but it is lost",
+            (_, true) if has_proof && !self.is_broken => {
+                "no other node has had the lock, but it is lost"
+            }
             _ => return Ok(()),
         };
         Err(format!("{wrong}: {:?} on n{}", self.kind, self.node + 1))

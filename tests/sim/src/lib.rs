@@ -1,6 +1,8 @@
-//! The simulator: whole clusters in one thread, from one seed, over a simulated network, clocks and disks.
+//! The simulator: whole clusters in one thread, from one seed, over a simulated network, clocks and
+//! disks.
 //!
-//! The same plan gives the same run, down to the last message. [`Report::trace`] is a hash of all messages.
+//! The same plan gives the same run, down to the last message. [`Report::trace`] is a hash of all
+//! messages.
 
 mod absences;
 mod bay;
@@ -53,7 +55,8 @@ use world::{World, WorldOptions};
 pub enum Faults {
     /// No faults.
     None,
-    /// Nodes die, lose power, are cut off, replaced or removed. Disks fail, clocks change, sessions break.
+    /// Nodes die, lose power, are cut off, replaced or removed. Disks fail, clocks change, sessions
+    /// break.
     All,
 }
 
@@ -72,7 +75,8 @@ pub enum Mode {
     Concurrent,
     /// Clients on all nodes use one object at the same time. An order must explain their results.
     Linear,
-    /// All nodes fill and empty a pool, under one fault that never heals. Every call must end, and `status` must tell.
+    /// All nodes fill and empty a pool, under one fault that never heals. Every call must end, and
+    /// `status` must tell.
     Lasting,
     /// Services move between the nodes. No two may run one, and each must find an owner.
     Services,
@@ -80,11 +84,14 @@ pub enum Mode {
     Stores,
     /// Callers on all nodes use two troupes. Each call must count once.
     Troupes,
-    /// The exact or the concurrent workload, beside snapshots and quotas. No snapshot may change, and no account may be wrong.
+    /// The exact or the concurrent workload, beside snapshots and quotas. No snapshot may change,
+    /// and no account may be wrong.
     Snapshots,
-    /// Nodes are cut off with unwritten changes and locks. They must keep exactly what no other node has used.
+    /// Nodes are cut off with unwritten changes and locks. They must keep exactly what no other
+    /// node has used.
     Absences,
-    /// Nodes fail while they have volumes. A fence must stand exactly where another node has taken one.
+    /// Nodes fail while they have volumes. A fence must stand exactly where another node has taken
+    /// one.
     Tenancies,
 }
 
@@ -123,7 +130,8 @@ pub enum Planted {
     BlindPaths,
     /// A node stops answering about tokens, so a revoke never ends.
     StrandedRevokes,
-    /// A link holds less than a writer sends at once, so a slow one ends its session again and again.
+    /// A link holds less than a writer sends at once, so a slow one ends its session again and
+    /// again.
     ShortLinks,
     /// Each epoch restarts each resync.
     RestartingResyncs,
@@ -179,7 +187,11 @@ impl Planted {
     /// Returns a run that should find the bug.
     #[must_use]
     pub fn plan(self, seed: u64, nodes: usize) -> Plan {
-        let mode = if seed.is_multiple_of(2) { Mode::Exact } else { Mode::Concurrent };
+        let mode = if seed.is_multiple_of(2) {
+            Mode::Exact
+        } else {
+            Mode::Concurrent
+        };
         let mode = match self {
             Planted::NoFsync | Planted::FalsePromises | Planted::StaleSleepers => Mode::Concurrent,
             Planted::CollectedEarlyData => Mode::Concurrent,
@@ -188,33 +200,63 @@ impl Planted {
             Planted::HastyCopies | Planted::UnclearedAreas | Planted::KeptContents => Mode::Exact,
             // The concurrent mode also finds it, but takes much longer.
             Planted::EndlessLease => Mode::Linear,
-            Planted::NoGrowth | Planted::BlindPaths | Planted::StrandedRevokes | Planted::ShortLinks => Mode::Lasting,
+            Planted::NoGrowth
+            | Planted::BlindPaths
+            | Planted::StrandedRevokes
+            | Planted::ShortLinks => Mode::Lasting,
             Planted::RestartingResyncs => Mode::Lasting,
-            Planted::LongServiceLeases | Planted::SurvivingSupervisors | Planted::HastySuccessors => Mode::Services,
+            Planted::LongServiceLeases
+            | Planted::SurvivingSupervisors
+            | Planted::HastySuccessors => Mode::Services,
             Planted::DoubledCalls | Planted::HollowImages => Mode::Troupes,
             Planted::UnmarkedServices => Mode::Services,
-            Planted::EarlyQuestions | Planted::IgnoredTies | Planted::FreeReads | Planted::IgnoredSnapshots => Mode::Absences,
-            Planted::TrustedRestarts | Planted::SkippedWitnesses | Planted::RepeatedFrees => Mode::Absences,
-            Planted::UnnotedRegions | Planted::OldMemory | Planted::ForgottenGrants => Mode::Absences,
+            Planted::EarlyQuestions
+            | Planted::IgnoredTies
+            | Planted::FreeReads
+            | Planted::IgnoredSnapshots => Mode::Absences,
+            Planted::TrustedRestarts | Planted::SkippedWitnesses | Planted::RepeatedFrees => {
+                Mode::Absences
+            }
+            Planted::UnnotedRegions | Planted::OldMemory | Planted::ForgottenGrants => {
+                Mode::Absences
+            }
             Planted::MissingFences | Planted::IgnoredEvictions => Mode::Tenancies,
             _ => mode,
         };
         let steps = match mode {
-            // A node that is cut off must get a request at the right moment, which takes more steps.
+            // A node that is cut off must get a request at the right moment, which takes more
+            // steps.
             _ if self == Planted::EndlessLease => 120,
             Mode::Exact => 200,
             Mode::Troupes => 10,
             Mode::Absences | Mode::Tenancies => 4,
-            Mode::Concurrent | Mode::Linear | Mode::Lasting | Mode::Services | Mode::Stores | Mode::Snapshots => 60,
+            Mode::Concurrent
+            | Mode::Linear
+            | Mode::Lasting
+            | Mode::Services
+            | Mode::Stores
+            | Mode::Snapshots => 60,
         };
-        let pooled = self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
-        Plan { seed, nodes, steps, faults: Faults::All, mode, planted: Some(self), pooled }
+        let pooled =
+            self == Planted::FalsePromises || matches!(mode, Mode::Services | Mode::Troupes);
+        Plan {
+            seed,
+            nodes,
+            steps,
+            faults: Faults::All,
+            mode,
+            planted: Some(self),
+            pooled,
+        }
     }
 }
 
 impl fmt::Display for Planted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = self.to_possible_value().map(|v| v.get_name().to_owned()).unwrap_or_default();
+        let name = self
+            .to_possible_value()
+            .map(|v| v.get_name().to_owned())
+            .unwrap_or_default();
         f.pad(&name)
     }
 }
@@ -262,7 +304,11 @@ pub fn elapsed() -> Duration {
 /// Runs a future in virtual time, which starts now.
 fn in_virtual_time<T>(what: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_time().start_paused(true).build().map_err(|e| format!("no runtime: {e}"))?;
+    let runtime = builder
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .map_err(|e| format!("no runtime: {e}"))?;
     runtime.block_on(async {
         BEGUN.set(Some(tokio::time::Instant::now()));
         what.await
@@ -284,7 +330,12 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         // One run in five begins beside a node of version 0.2.0.
         let needs_new_nodes = matches!(
             plan.mode,
-            Mode::Lasting | Mode::Stores | Mode::Troupes | Mode::Snapshots | Mode::Absences | Mode::Tenancies
+            Mode::Lasting
+                | Mode::Stores
+                | Mode::Troupes
+                | Mode::Snapshots
+                | Mode::Absences
+                | Mode::Tenancies
         );
         if plan.seed % 5 == 4 && plan.planted.is_none() && !needs_new_nodes {
             options.level = cluster::config::Level::SHRINKING;
@@ -295,15 +346,20 @@ pub fn run(plan: &Plan) -> Result<Report, String> {
         let mut world = World::new(&options).await?;
         let result = drive(&mut world, plan).await;
         let (trace, time) = (world.net.trace(), elapsed());
-        // A failure also replays down to the last message. Its trace shows whether two failures are the same.
+        // A failure also replays down to the last message. Its trace shows whether two failures are
+        // the same.
         result.map_err(|what| format!("{}\ntrace {trace:016x} after {time:?}", what.trim_end()))?;
         world.taps.lock().count(&mut world.coverage);
-        Ok(Report { trace, time, coverage: world.coverage.clone() })
+        Ok(Report {
+            trace,
+            time,
+            coverage: world.coverage.clone(),
+        })
     })
 }
 
-/// Runs a workload and cuts the power of all nodes after `after` messages, writes and flushes of its decisive part. `None`
-/// cuts it when that part has ended. Returns the number of these events.
+/// Runs a workload and cuts the power of all nodes after `after` messages, writes and flushes of
+/// its decisive part. `None` cuts it when that part has ended. Returns the number of these events.
 ///
 /// # Errors
 /// If a check fails. The message describes the problem.
@@ -315,8 +371,13 @@ pub fn crash_point(
     planted: Option<Planted>,
 ) -> Result<u64, String> {
     in_virtual_time(async {
-        let mut world = World::new(&WorldOptions { planted, ..WorldOptions::new(seed, nodes) }).await?;
-        let events = sweep::run(&mut world, before, after, planted == Some(Planted::NoFsync)).await?;
+        let mut world = World::new(&WorldOptions {
+            planted,
+            ..WorldOptions::new(seed, nodes)
+        })
+        .await?;
+        let events =
+            sweep::run(&mut world, before, after, planted == Some(Planted::NoFsync)).await?;
         world.finish().await?;
         Ok(events)
     })
@@ -326,7 +387,16 @@ async fn drive(world: &mut World, plan: &Plan) -> Result<(), String> {
     let faults = plan.faults == Faults::All;
     match plan.mode {
         Mode::Exact => exact::run(world, plan.seed, plan.steps, faults, None).await?,
-        Mode::Concurrent => concurrent::run(world, plan.steps, faults, plan.planted == Some(Planted::NoFsync), None).await?,
+        Mode::Concurrent => {
+            concurrent::run(
+                world,
+                plan.steps,
+                faults,
+                plan.planted == Some(Planted::NoFsync),
+                None,
+            )
+            .await?
+        }
         Mode::Snapshots => snapshots::run(world, plan.seed, plan.steps, faults).await?,
         Mode::Absences => absences::run(world, plan.steps, faults).await?,
         Mode::Tenancies => tenancies::run(world, plan.steps, faults).await?,

@@ -1,8 +1,10 @@
-//! Several clients on each node use one object at the same time, while nodes fail. An order of calls must explain their
-//! results (`history`). The objects follow one after the other, and have random kinds.
+//! Several clients on each node use one object at the same time, while nodes fail. An order of
+//! calls must explain their results (`history`). The objects follow one after the other, and have
+//! random kinds.
 //!
-//! Before a node fails, its clients end, and their changes are made durable. So nothing may be lost. Small files are an
-//! exception: there, nodes fail at any moment, and can lose changes that are not durable.
+//! Before a node fails, its clients end, and their changes are made durable. So nothing may be
+//! lost. Small files are an exception: there, nodes fail at any moment, and can lose changes that
+//! are not durable.
 
 use super::world::{PATIENCE, World};
 use crate::driver::NodeDriver;
@@ -66,7 +68,9 @@ impl Drop for Clients {
 pub async fn run(world: &mut World, steps: usize, faults: bool) -> Result<(), String> {
     for round in 0..steps.div_ceil(STEPS) {
         let object = [Object::Names, Object::Small, Object::Large][world.rng.below(3) as usize];
-        one(world, round, object, faults).await.map_err(|e| format!("object {round}: {e}\n{}", world.dump()))?;
+        one(world, round, object, faults)
+            .await
+            .map_err(|e| format!("object {round}: {e}\n{}", world.dump()))?;
     }
     Ok(())
 }
@@ -78,17 +82,36 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
     {
         let fs = world.fs(0).ok_or("no file system")?;
         let mut driver = NodeDriver::new(vec![Some(fs.clone())]);
-        fs.make(&fs::Caller::default(), fs.root(), dir.as_bytes(), fs::NewNode::Directory, 0o755)
+        fs.make(
+            &fs::Caller::default(),
+            fs.root(),
+            dir.as_bytes(),
+            fs::NewNode::Directory,
+            0o755,
+        )
+        .await
+        .map_err(|e| e.to_string())?;
+        history
+            .prepare(&mut driver)
             .await
-            .map_err(|e| e.to_string())?;
-        history.prepare(&mut driver).await.map_err(|e| format!("preparing: errno {e}"))?;
+            .map_err(|e| format!("preparing: errno {e}"))?;
         fs.sync().await.map_err(|e| e.to_string())?;
     }
     // Short pauses make calls overlap, but faults need more time than that.
-    let pause = if faults { 1 + world.rng.below(600) } else { 1 + world.rng.below(20) };
+    let pause = if faults {
+        1 + world.rng.below(600)
+    } else {
+        1 + world.rng.below(20)
+    };
     let per_node = if nodes > 3 { 1 } else { 2 };
     let tasks = (0..nodes).map(|_| Vec::new()).collect();
-    let mut clients = Clients { history: history.clone(), tasks, per_node, begun: 0, pause };
+    let mut clients = Clients {
+        history: history.clone(),
+        tasks,
+        per_node,
+        begun: 0,
+        pause,
+    };
     (0..nodes).for_each(|node| clients.start(world, node));
     let mut away = BTreeSet::new();
     for _ in 0..STEPS {
@@ -108,7 +131,12 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
                 Ok(Ok(())) => {}
                 // The client's node was cut off while the client opened its file.
                 Ok(Err(oracle::op::errno::EIO)) if object == Object::Small && faults => {}
-                Ok(Err(error)) => return Err(format!("n{}: opening the file fails with errno {error}", node + 1)),
+                Ok(Err(error)) => {
+                    return Err(format!(
+                        "n{}: opening the file fails with errno {error}",
+                        node + 1
+                    ));
+                }
                 Err(error) => std::panic::resume_unwind(error.into_panic()),
             }
         }
@@ -118,15 +146,21 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
         clients.begun += 1;
         let mut client = Client::new(clients.begun, node, world.rng.fork());
         let all = async {
-            history.open(&mut driver).await.map_err(|e| format!("opening at the end fails with errno {e}"))?;
+            history
+                .open(&mut driver)
+                .await
+                .map_err(|e| format!("opening at the end fails with errno {e}"))?;
             history.look(&mut client, &mut driver).await;
             driver.close_all(0).await;
             Ok::<(), String>(())
         };
-        tokio::time::timeout(PATIENCE, all).await.map_err(|_| "no progress: the last look does not finish")??;
+        tokio::time::timeout(PATIENCE, all)
+            .await
+            .map_err(|_| "no progress: the last look does not finish")??;
     }
     if object == Object::Small {
-        // A loss is reported only once. Collect the report here, because the next object may not tolerate it.
+        // A loss is reported only once. Collect the report here, because the next object may not
+        // tolerate it.
         for node in 0..nodes {
             let _ = sync(world, node).await;
         }
@@ -143,14 +177,27 @@ async fn one(world: &mut World, round: usize, object: Object, faults: bool) -> R
 
 /// Makes all changes of a node durable.
 async fn sync(world: &World, node: usize) -> Result<(), String> {
-    let Some(fs) = world.fs(node) else { return Ok(()) };
-    let synced = tokio::time::timeout(PATIENCE, fs.sync()).await.map_err(|_| format!("sync on n{} does not finish", node + 1))?;
+    let Some(fs) = world.fs(node) else {
+        return Ok(());
+    };
+    let synced = tokio::time::timeout(PATIENCE, fs.sync())
+        .await
+        .map_err(|_| format!("sync on n{} does not finish", node + 1))?;
     synced.map_err(|e| format!("sync on n{}: {e}", node + 1))
 }
 
-async fn fault(world: &mut World, clients: &mut Clients, away: &mut BTreeSet<usize>, losing: bool) -> Result<(), String> {
+async fn fault(
+    world: &mut World,
+    clients: &mut Clients,
+    away: &mut BTreeSet<usize>,
+    losing: bool,
+) -> Result<(), String> {
     let nodes = world.len();
-    let well: Vec<usize> = world.up().into_iter().filter(|n| !away.contains(n)).collect();
+    let well: Vec<usize> = world
+        .up()
+        .into_iter()
+        .filter(|n| !away.contains(n))
+        .collect();
     let whole = well.len() == nodes && world.in_sync();
     let victim = world.rng.pick(&well).copied();
     if world.rng.percent(15) {
@@ -210,17 +257,26 @@ async fn fault(world: &mut World, clients: &mut Clients, away: &mut BTreeSet<usi
 }
 
 /// Brings all nodes up and together again, and starts clients on each.
-async fn repair(world: &mut World, clients: &mut Clients, away: &mut BTreeSet<usize>) -> Result<(), String> {
+async fn repair(
+    world: &mut World,
+    clients: &mut Clients,
+    away: &mut BTreeSet<usize>,
+) -> Result<(), String> {
     world.heal();
     away.clear();
     for node in world.down() {
-        let is_lost = world.len() > 2 && world.up().len() > 1 && world.rng.percent(20) && world.lose(node).await?;
+        let is_lost = world.len() > 2
+            && world.up().len() > 1
+            && world.rng.percent(20)
+            && world.lose(node).await?;
         if !is_lost {
             world.start(node).await?;
         }
     }
     world.settled().await?;
-    world.until("all copies are in sync", World::in_sync).await?;
+    world
+        .until("all copies are in sync", World::in_sync)
+        .await?;
     clients.history.recovered();
     for node in 0..world.len() {
         if clients.tasks[node].is_empty() {

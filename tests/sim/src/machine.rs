@@ -22,7 +22,13 @@ pub(super) struct SimHost {
 impl SimHost {
     pub(super) fn new(rng: Rng) -> SimHost {
         let (wall, level) = (WallClock::default(), Level::OWN.into());
-        SimHost { wall, level, boots: Mutex::default(), rng: rng.into(), files: Mutex::default() }
+        SimHost {
+            wall,
+            level,
+            boots: Mutex::default(),
+            rng: rng.into(),
+            files: Mutex::default(),
+        }
     }
 }
 
@@ -37,7 +43,11 @@ impl node::Host for SimHost {
     }
 
     fn read(&self, file: &str) -> io::Result<Vec<u8>> {
-        self.files.lock().get(file).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
+        self.files
+            .lock()
+            .get(file)
+            .cloned()
+            .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn write(&self, file: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {

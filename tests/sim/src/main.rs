@@ -1,5 +1,5 @@
-//! Runs simulated clusters. `sim --seed S` replays one run, `sim --seeds A..B` soaks, and `sim --planted` proves that planted
-//! bugs are found.
+//! Runs simulated clusters. `sim --seed S` replays one run, `sim --seeds A..B` soaks, and
+//! `sim --planted` proves that planted bugs are found.
 
 use clap::{Parser, ValueEnum};
 use sim::sweep::Before;
@@ -7,8 +7,8 @@ use sim::{Faults, Mode, Plan, Planted, Report, crash_point, run};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// The allocator of the daemon. A run makes millions of small allocations, and the C library's allocator would take a tenth
-/// of the time for them.
+/// The allocator of the daemon. A run makes millions of small allocations, and the C library's
+/// allocator would take a tenth of the time for them.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -30,20 +30,23 @@ struct Args {
     /// The faults to simulate.
     #[arg(long, value_enum, default_value_t = Faults::All)]
     faults: Faults,
-    /// The workload. By default, odd seeds are exact, and even ones take turns between lasting and concurrent.
+    /// The workload. By default, odd seeds are exact, and even ones take turns between lasting and
+    /// concurrent.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// Reserve the space of the file system. Otherwise it draws on the pool, as the default one does.
+    /// Reserve the space of the file system. Otherwise it draws on the pool, as the default one
+    /// does.
     #[arg(long)]
     reserved: bool,
     /// Plant a bug.
     #[arg(long, value_enum)]
     plant: Option<Planted>,
-    /// Plant every bug in turn. Each must be found within some seeds. `--mode` selects those of one workload.
+    /// Plant every bug in turn. Each must be found within some seeds. `--mode` selects those of one
+    /// workload.
     #[arg(long)]
     planted: bool,
-    /// Cut the power after every N-th message, write or flush of a short workload, on 1 to `--nodes` nodes, in each
-    /// situation.
+    /// Cut the power after every N-th message, write or flush of a short workload, on 1 to
+    /// `--nodes` nodes, in each situation.
     #[arg(long, value_name = "N")]
     sweep: Option<u64>,
     /// In a sweep, use only this situation.
@@ -69,17 +72,21 @@ fn range(text: &str) -> Result<(u64, u64), String> {
     Ok((number(a)?, number(b)?))
 }
 
-/// A run that uses more CPU time than this is in an endless loop. Real time would not show that, because the machine may be
-/// busy.
+/// A run that uses more CPU time than this is in an endless loop. Real time would not show that,
+/// because the machine may be busy.
 const TIME_MAX: Duration = Duration::from_secs(120);
 
 fn clock() -> Duration {
-    nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
+    nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME)
+        .map(Duration::from)
+        .unwrap_or_default()
 }
 
 /// The CPU time that this process has used.
 fn used() -> Duration {
-    nix::time::clock_gettime(nix::time::ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from).unwrap_or_default()
+    nix::time::clock_gettime(nix::time::ClockId::CLOCK_PROCESS_CPUTIME_ID)
+        .map(Duration::from)
+        .unwrap_or_default()
 }
 
 fn guarded(plan: &Plan) -> Result<Report, String> {
@@ -87,7 +94,9 @@ fn guarded(plan: &Plan) -> Result<Report, String> {
     let seed = plan.seed;
     let until = used() + TIME_MAX;
     let watch = std::thread::spawn(move || {
-        while receiver.recv_timeout(Duration::from_secs(1)) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
+        while receiver.recv_timeout(Duration::from_secs(1))
+            == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
+        {
             if used() > until {
                 println!("seed {seed} FAILED: still running after {TIME_MAX:?} of CPU time");
                 std::process::exit(1);
@@ -99,7 +108,10 @@ fn guarded(plan: &Plan) -> Result<Report, String> {
     drop(sender);
     let _ = watch.join();
     result.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().cloned().or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
+        let text = panic
+            .downcast_ref::<String>()
+            .cloned()
+            .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
         Err(format!("panic: {}", text.unwrap_or_default()))
     })
 }
@@ -114,7 +126,9 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
             nodes: args.nodes,
             steps: args.steps,
             faults: args.faults,
-            mode: args.mode.unwrap_or([Mode::Lasting, Mode::Exact, Mode::Concurrent, Mode::Exact][seed as usize % 4]),
+            mode: args.mode.unwrap_or(
+                [Mode::Lasting, Mode::Exact, Mode::Concurrent, Mode::Exact][seed as usize % 4],
+            ),
             planted: args.plant,
             pooled: !args.reserved,
         };
@@ -125,7 +139,10 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
                     *coverage.entry(what.to_owned()).or_default() += count;
                 }
                 if from + 1 == to {
-                    println!("trace {:016x}, {:?} of virtual time", report.trace, report.time);
+                    println!(
+                        "trace {:016x}, {:?} of virtual time",
+                        report.trace, report.time
+                    );
                 }
             }
             Err(what) => {
@@ -133,7 +150,10 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
                 let mode = format!("{:?}", plan.mode).to_lowercase();
                 let (nodes, steps, faults) = (args.nodes, args.steps, args.faults);
                 let reserved = if args.reserved { " --reserved" } else { "" };
-                println!("replay: sim --seed {seed} --nodes {nodes} --steps {steps} --faults {faults} --mode {mode}{reserved}");
+                println!(
+                    "replay: sim --seed {seed} --nodes {nodes} --steps {steps} --faults {faults} \
+                     --mode {mode}{reserved}"
+                );
                 failed.push(seed);
                 if !args.keep_going {
                     break;
@@ -144,15 +164,23 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
     let took = clock().saturating_sub(begun).as_secs_f64().max(0.001);
     let seeds = to.saturating_sub(from);
     println!(
-        "{seeds} seeds in {took:.1} s ({:.2} seeds/s, {:.0} s of virtual time), {} failed {failed:?}",
+        "{seeds} seeds in {took:.1} s ({:.2} seeds/s, {:.0} s of virtual time), {} failed \
+         {failed:?}",
         seeds as f64 / took,
         virtual_time.as_secs_f64(),
         failed.len()
     );
-    let shown: Vec<String> = coverage.iter().map(|(what, count)| format!("{what} {count}")).collect();
+    let shown: Vec<String> = coverage
+        .iter()
+        .map(|(what, count)| format!("{what} {count}"))
+        .collect();
     println!("covered: {}", shown.join(", "));
     let count = |what| coverage.get(what).copied().unwrap_or_default();
-    let (objects, undecided, overlapping) = (count("object"), count("undecided"), count("overlapping call"));
+    let (objects, undecided, overlapping) = (
+        count("object"),
+        count("undecided"),
+        count("overlapping call"),
+    );
     if objects > 0
         && let Err(why) = oracle::history::enough(objects, undecided, overlapping)
     {
@@ -160,7 +188,10 @@ fn soak(args: &Args, from: u64, to: u64) -> bool {
         return false;
     }
     // A node that always drops everything breaks no rule of safety.
-    if args.mode == Some(Mode::Absences) && seeds > 1 && (count("changed file kept") == 0 || count("changed file dropped") == 0) {
+    if args.mode == Some(Mode::Absences)
+        && seeds > 1
+        && (count("changed file kept") == 0 || count("changed file dropped") == 0)
+    {
         println!("FAILED: the nodes that returned must have kept some changes, and dropped others");
         return false;
     }
@@ -172,18 +203,35 @@ const PLANTED_SEEDS: u64 = 100;
 
 fn planted(args: &Args) -> bool {
     let mut all = true;
-    for bug in Planted::all().iter().copied().filter(|bug| args.mode.is_none_or(|mode| bug.plan(1, args.nodes).mode == mode)) {
+    for bug in Planted::all().iter().copied().filter(|bug| {
+        args.mode
+            .is_none_or(|mode| bug.plan(1, args.nodes).mode == mode)
+    }) {
         let begun = clock();
         let found = (1..=PLANTED_SEEDS).find_map(|seed| {
-            let plan = Plan { planted: Some(bug), ..bug.plan(seed, args.nodes) };
+            let plan = Plan {
+                planted: Some(bug),
+                ..bug.plan(seed, args.nodes)
+            };
             // The failure proves something only if the same run without the bug succeeds.
             let found = guarded(&plan).err().map(|what| (seed, what))?;
-            guarded(&Plan { planted: None, ..plan }).is_ok().then_some(found)
+            guarded(&Plan {
+                planted: None,
+                ..plan
+            })
+            .is_ok()
+            .then_some(found)
         });
         let took = clock().saturating_sub(begun).as_secs_f64();
         match found {
             Some((seed, what)) => {
-                let what = what.lines().next().unwrap_or_default().chars().take(140).collect::<String>();
+                let what = what
+                    .lines()
+                    .next()
+                    .unwrap_or_default()
+                    .chars()
+                    .take(140)
+                    .collect::<String>();
                 println!("{bug:18} found by seed {seed} ({took:.1} s): {what}");
             }
             None => {
@@ -195,51 +243,78 @@ fn planted(args: &Args) -> bool {
     all
 }
 
-/// Sweeps the points at which the power fails. The seed decides the workload, and which unflushed data the disks keep.
+/// Sweeps the points at which the power fails. The seed decides the workload, and which unflushed
+/// data the disks keep.
 fn sweep(args: &Args, every: u64) -> bool {
     let begun = clock();
     let (mut points, mut failed) = (0, 0);
     let seed = args.seed.unwrap_or(1);
     for nodes in if args.after.is_some() { args.nodes } else { 1 }..=args.nodes {
-        for before in args.before.map_or_else(|| Before::value_variants().to_vec(), |b| vec![b]) {
+        for before in args
+            .before
+            .map_or_else(|| Before::value_variants().to_vec(), |b| vec![b])
+        {
             // With fewer than three nodes, the cluster has no majority while one is down.
             if nodes < 3 && matches!(before, Before::Down | Before::Resync | Before::Return) {
                 continue;
             }
-            let mut try_one = |after: Option<u64>| match crash_guarded(args, seed, nodes, before, after) {
-                Ok(events) => Some(events),
-                Err(what) => {
-                    let name = before.to_possible_value().map(|v| v.get_name().to_owned()).unwrap_or_default();
-                    let point = after.map_or_else(String::new, |a| format!(" --after {a}"));
-                    println!("{nodes} nodes, {before:?}, power lost after {after:?} events: {what}");
-                    println!("replay: sim --sweep 1 --seed {seed} --nodes {nodes} --before {name}{point}");
-                    failed += 1;
-                    None
-                }
-            };
+            let mut try_one =
+                |after: Option<u64>| match crash_guarded(args, seed, nodes, before, after) {
+                    Ok(events) => Some(events),
+                    Err(what) => {
+                        let name = before
+                            .to_possible_value()
+                            .map(|v| v.get_name().to_owned())
+                            .unwrap_or_default();
+                        let point = after.map_or_else(String::new, |a| format!(" --after {a}"));
+                        println!(
+                            "{nodes} nodes, {before:?}, power lost after {after:?} events: {what}"
+                        );
+                        println!(
+                            "replay: sim --sweep 1 --seed {seed} --nodes {nodes} --before \
+                             {name}{point}"
+                        );
+                        failed += 1;
+                        None
+                    }
+                };
             if args.after.is_some() {
                 points += 1;
                 try_one(args.after);
                 continue;
             }
-            let Some(events) = try_one(None) else { continue };
+            let Some(events) = try_one(None) else {
+                continue;
+            };
             for after in (seed % every..events).step_by(every as usize) {
                 points += 1;
                 if try_one(Some(after)).is_none() && !args.keep_going {
                     break;
                 }
             }
-            println!("{nodes} nodes, {before:?}: {events} events, {:.1} s so far", clock().saturating_sub(begun).as_secs_f64());
+            println!(
+                "{nodes} nodes, {before:?}: {events} events, {:.1} s so far",
+                clock().saturating_sub(begun).as_secs_f64()
+            );
         }
     }
     println!("{points} power losses, {failed} failed");
     failed == 0
 }
 
-fn crash_guarded(args: &Args, seed: u64, nodes: usize, before: Before, after: Option<u64>) -> Result<u64, String> {
+fn crash_guarded(
+    args: &Args,
+    seed: u64,
+    nodes: usize,
+    before: Before,
+    after: Option<u64>,
+) -> Result<u64, String> {
     let result = std::panic::catch_unwind(|| crash_point(seed, nodes, before, after, args.plant));
     result.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().cloned().or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
+        let text = panic
+            .downcast_ref::<String>()
+            .cloned()
+            .or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
         Err(format!("panic: {}", text.unwrap_or_default()))
     })
 }
@@ -250,9 +325,14 @@ fn costs(nodes: usize) -> Result<(), String> {
     for (small, large) in small.into_iter().zip(large) {
         println!("3 nodes: {small:.1?}; {nodes} nodes: {large:.1?}");
         // With three nodes, a copy or a token's master is often local, which saves its messages.
-        has_grown |= large.messages > 3.0 * small.messages || large.flushes > 1.2 * small.flushes + 0.5;
+        has_grown |=
+            large.messages > 3.0 * small.messages || large.flushes > 1.2 * small.flushes + 0.5;
     }
-    if has_grown { Err("operations cost more in the large cluster".into()) } else { Ok(()) }
+    if has_grown {
+        Err("operations cost more in the large cluster".into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Shows the virtual time of the run.
@@ -267,7 +347,8 @@ impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
 fn main() -> ExitCode {
     let args = Args::parse();
     if args.verbose {
-        let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
+        let filter =
+            tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into());
         tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_writer(std::io::stderr)
@@ -281,12 +362,21 @@ fn main() -> ExitCode {
     let good = if args.planted {
         planted(&args)
     } else if args.costs {
-        costs(args.nodes.max(3)).inspect_err(|what| println!("FAILED: {what}")).is_ok()
+        costs(args.nodes.max(3))
+            .inspect_err(|what| println!("FAILED: {what}"))
+            .is_ok()
     } else if let Some(every) = args.sweep {
         sweep(&args, every.max(1))
     } else {
-        let (from, to) = args.seeds.or(args.seed.map(|s| (s, s + 1))).unwrap_or((1, 21));
+        let (from, to) = args
+            .seeds
+            .or(args.seed.map(|s| (s, s + 1)))
+            .unwrap_or((1, 21));
         soak(&args, from, to)
     };
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if good {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }

@@ -18,12 +18,22 @@ async fn fresh() -> NodeDriver {
         uid: 0,
         gid: 0,
         mode: 0o755,
-        now: Time { seconds: 1, nanos: 0 },
+        now: Time {
+            seconds: 1,
+            nanos: 0,
+        },
     };
-    FileSystem::format(&disk, &params).await.expect("it can be made");
+    FileSystem::format(&disk, &params)
+        .await
+        .expect("it can be made");
     let ticks = AtomicI64::new(1);
-    let clock: fs::Clock = Arc::new(move || Time { seconds: ticks.fetch_add(1, Ordering::Relaxed), nanos: 0 });
-    let fs = FileSystem::mount(Arc::new(disk), clock).await.expect("it can be mounted");
+    let clock: fs::Clock = Arc::new(move || Time {
+        seconds: ticks.fetch_add(1, Ordering::Relaxed),
+        nanos: 0,
+    });
+    let fs = FileSystem::mount(Arc::new(disk), clock)
+        .await
+        .expect("it can be mounted");
     NodeDriver::new(vec![Some(Arc::new(fs))])
 }
 
@@ -31,7 +41,15 @@ async fn fresh() -> NodeDriver {
 fn the_file_system_agrees_with_the_oracle() {
     for seed in 0..40 {
         let run = |steps: &[Step]| block_on(async { compare(&mut fresh().await, 1, steps).await });
-        if let Err(why) = check_seed(seed, Profile { limit: true, ..Profile::default() }, 300, run) {
+        if let Err(why) = check_seed(
+            seed,
+            Profile {
+                limit: true,
+                ..Profile::default()
+            },
+            300,
+            run,
+        ) {
             panic!("{why}");
         }
     }
@@ -39,7 +57,10 @@ fn the_file_system_agrees_with_the_oracle() {
 
 #[test]
 fn many_renames_match_the_oracle() {
-    let profile = Profile { data_percent: 5, ..Profile::default() };
+    let profile = Profile {
+        data_percent: 5,
+        ..Profile::default()
+    };
     for seed in 100..115 {
         let run = |steps: &[Step]| block_on(async { compare(&mut fresh().await, 1, steps).await });
         if let Err(why) = check_seed(seed, profile, 600, run) {
@@ -50,7 +71,10 @@ fn many_renames_match_the_oracle() {
 
 #[test]
 fn a_planted_stale_read_is_found() {
-    let profile = Profile { data_percent: 80, ..Profile::default() };
+    let profile = Profile {
+        data_percent: 80,
+        ..Profile::default()
+    };
     let found = (0..10).any(|seed| {
         let steps = Generator::sequence(seed, profile, 200);
         block_on(async { compare(&mut Stale::new(fresh().await, 3), 1, &steps).await }).is_err()

@@ -1,7 +1,9 @@
-//! Adapters that run the product's pure cores under the model checker (`stateright`). It tries every order of events, within
-//! limits that take only seconds. The cores are the ones that run in production.
+//! Adapters that run the product's pure cores under the model checker (`stateright`). It tries
+//! every order of events, within limits that take only seconds. The cores are the ones that run in
+//! production.
 
-/// Compares and hashes the states of a model by their debug output, because the cores print their whole state.
+/// Compares and hashes the states of a model by their debug output, because the cores print their
+/// whole state.
 macro_rules! compare_by_text {
     ($state:ty) => {
         impl std::hash::Hash for $state {

@@ -1,5 +1,5 @@
-//! Permanent changes while the cluster works: lost machines, leaving nodes and disks, disks that move to other machines, and
-//! clocks that are changed.
+//! Permanent changes while the cluster works: lost machines, leaving nodes and disks, disks that
+//! move to other machines, and clocks that are changed.
 
 use super::Planted;
 use super::bay::{Bay, Device};
@@ -11,76 +11,117 @@ use mirror::testing::SimDisk;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum drift of a lease clock, in ppm. Leases tolerate a larger difference between two nodes.
+/// The maximum drift of a lease clock, in ppm. Leases tolerate a larger difference between two
+/// nodes.
 const SPEED_MAX: u64 = 80_000;
 /// The maximum error of a wall clock. So two nodes differ by less than a minute.
 const WALL_MAX: Duration = Duration::from_secs(29);
-/// How long it may take until a lost machine is declared dead. Without a majority that never happens.
+/// How long it may take until a lost machine is declared dead. Without a majority that never
+/// happens.
 const DEAD_MAX: Duration = Duration::from_secs(20);
-/// How long leaving nodes and disks may take at the end of a run. Others may have taken the space that they need.
+/// How long leaving nodes and disks may take at the end of a run. Others may have taken the space
+/// that they need.
 const LEAVE_MAX: Duration = Duration::from_secs(30);
 
 impl World {
     /// The newest configuration that a running node knows.
     #[must_use]
     pub fn config(&self) -> Option<Arc<Config>> {
-        (0..self.len()).filter_map(|n| self.view(n)).map(|view| view.config.clone()).max_by_key(|config| config.revision())
+        (0..self.len())
+            .filter_map(|n| self.view(n))
+            .map(|view| view.config.clone())
+            .max_by_key(|config| config.revision())
     }
 
     /// Whether a node was a member and has been removed.
     fn is_removed(&self, node: NodeId) -> bool {
-        self.config().is_some_and(|config| !config.nodes.contains_key(&node) && node.0 < config.next.node)
+        self.config()
+            .is_some_and(|config| !config.nodes.contains_key(&node) && node.0 < config.next.node)
     }
 
     /// A node that runs although it was removed.
     #[must_use]
     pub fn ghost(&self) -> Option<usize> {
-        self.up().into_iter().find(|node| self.is_removed(self.id(*node)))
+        self.up()
+            .into_iter()
+            .find(|node| self.is_removed(self.id(*node)))
     }
 
-    /// Whether the cluster can continue without a node and those that are `away`. The others must be a majority of the
-    /// voters, and have a current copy of everything.
+    /// Whether the cluster can continue without a node and those that are `away`. The others must
+    /// be a majority of the voters, and have a current copy of everything.
     #[must_use]
     pub fn is_spare(&self, node: usize, away: Option<usize>) -> bool {
-        let rest: VecSet<NodeId> = self.up().into_iter().filter(|n| *n != node && Some(*n) != away).map(|n| self.id(n)).collect();
-        let (Some(config), Some(quorums)) = (self.config(), self.quorums()) else { return false };
+        let rest: VecSet<NodeId> = self
+            .up()
+            .into_iter()
+            .filter(|n| *n != node && Some(*n) != away)
+            .map(|n| self.id(n))
+            .collect();
+        let (Some(config), Some(quorums)) = (self.config(), self.quorums()) else {
+            return false;
+        };
         let is_there = |copy: &cluster::config::Member| {
-            let node = config.node_of(copy.disk).filter(|_| config.serves(copy.disk));
-            copy.state == cluster::config::MemberState::InSync && node.is_some_and(|node| rest.contains(&node))
+            let node = config
+                .node_of(copy.disk)
+                .filter(|_| config.serves(copy.disk));
+            copy.state == cluster::config::MemberState::InSync
+                && node.is_some_and(|node| rest.contains(&node))
         };
         !quorums.is_empty()
-            && quorums.iter().all(|quorum| quorum.decides(|node| rest.contains(&node)))
-            && config.mirrors.values().all(|m| m.members.iter().any(is_there))
+            && quorums
+                .iter()
+                .all(|quorum| quorum.decides(|node| rest.contains(&node)))
+            && config
+                .mirrors
+                .values()
+                .all(|m| m.members.iter().any(is_there))
     }
 
-    /// Whether all nodes run, and none leaves. A node that is cut off now will find all its witnesses again.
+    /// Whether all nodes run, and none leaves. A node that is cut off now will find all its
+    /// witnesses again.
     pub(super) fn is_steady(&self) -> bool {
-        let stay = |config: Arc<Config>| config.nodes.len() == self.len() && config.nodes.values().all(|n| n.up && !n.leaving);
+        let stay = |config: Arc<Config>| {
+            config.nodes.len() == self.len() && config.nodes.values().all(|n| n.up && !n.leaving)
+        };
         self.down().is_empty() && self.config().is_some_and(stay)
     }
 
     /// Whether the file system can grow by so much that no node needs the regions of an absent one.
     pub(super) fn has_space(&self) -> bool {
-        self.config().is_some_and(|config| config.space_for(self.fs) >= self.len() as u64 * u64::from(mirror::REGION_BLOCKS))
+        self.config().is_some_and(|config| {
+            config.space_for(self.fs) >= self.len() as u64 * u64::from(mirror::REGION_BLOCKS)
+        })
     }
 
     /// Whether the running nodes can decide.
     fn has_majority(&self) -> bool {
         let up: VecSet<NodeId> = self.up().into_iter().map(|node| self.id(node)).collect();
-        self.quorums().is_some_and(|quorums| quorums.iter().all(|quorum| quorum.decides(|node| up.contains(&node))))
+        self.quorums().is_some_and(|quorums| {
+            quorums
+                .iter()
+                .all(|quorum| quorum.decides(|node| up.contains(&node)))
+        })
     }
 
-    /// Proposes a command until a majority has decided on it. Returns false if the cluster refuses it.
+    /// Proposes a command until a majority has decided on it. Returns false if the cluster refuses
+    /// it.
     pub(super) async fn order(&mut self, command: Command) -> Result<bool, String> {
         self.has_moved = true;
         // The commands of a node refuse a move for which the cluster has no space.
-        let is_move =
-            matches!(command, Command::NodeLeave { .. } | Command::DiskLeave { .. } | Command::Pool(PoolCommand::Drain(..)));
+        let is_move = matches!(
+            command,
+            Command::NodeLeave { .. }
+                | Command::DiskLeave { .. }
+                | Command::Pool(PoolCommand::Drain(..))
+        );
         // The last such command may have begun no revision, so only some nodes may know it yet.
         let mut views = (0..self.len()).filter_map(|node| self.view(node));
         let newest = self.config().map(|config| config.revision());
         if is_move
-            && views.any(|view| Some(view.config.revision()) == newest && planner::preview(&view.config, &command).is_err())
+            && views.any(|view| {
+                Some(view.config.revision()) == newest
+                    && planner::preview(&view.config, &command).is_err()
+            })
         {
             return Ok(false);
         }
@@ -96,20 +137,39 @@ impl World {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, asked).await.map_err(|_| format!("no progress: {command:?}\n{}", self.dump()))
+        tokio::time::timeout(PATIENCE, asked)
+            .await
+            .map_err(|_| format!("no progress: {command:?}\n{}", self.dump()))
     }
 
-    /// Replaces a machine that is down, and lost for good, by a new one. Returns false if the machine has the only copy of
-    /// something, or if too many nodes are away. It must then come back.
+    /// Replaces a machine that is down, and lost for good, by a new one. Returns false if the
+    /// machine has the only copy of something, or if too many nodes are away. It must then come
+    /// back.
     ///
     /// # Errors
     /// If the new machine does not join.
     pub async fn lose(&mut self, node: usize) -> Result<bool, String> {
         let id = self.id(node);
         // The others can remove it once they know that it is dead, and only with a majority.
-        let is_dead = |w: &World| w.config().is_some_and(|c| c.nodes.get(&id).is_none_or(|n| !n.up)) && w.has_majority();
-        let dead = tokio::time::timeout(DEAD_MAX, self.until("a lost node is declared dead", is_dead)).await;
-        if dead.is_err() || !self.is_removed(id) && !self.order(Command::NodeRemove { node: id, accept_loss: false }).await? {
+        let is_dead = |w: &World| {
+            w.config()
+                .is_some_and(|c| c.nodes.get(&id).is_none_or(|n| !n.up))
+                && w.has_majority()
+        };
+        let dead = tokio::time::timeout(
+            DEAD_MAX,
+            self.until("a lost node is declared dead", is_dead),
+        )
+        .await;
+        if dead.is_err()
+            || !self.is_removed(id)
+                && !self
+                    .order(Command::NodeRemove {
+                        node: id,
+                        accept_loss: false,
+                    })
+                    .await?
+        {
             self.cover("lost node has to come back");
             return Ok(false);
         }
@@ -121,12 +181,34 @@ impl World {
 
     /// Adds a new machine in the place of a node that was removed.
     pub(super) async fn join(&mut self, node: usize) -> Result<(), String> {
-        let [token, key] = [(); 2].map(|()| self.rng.next_u64().to_le_bytes().repeat(4).try_into().unwrap_or([0xff; 32]));
-        if !self.order(Command::TokenIssue { hash: token, expires_unix: u64::MAX, uses: Some(1) }).await? {
+        let [token, key] = [(); 2].map(|()| {
+            self.rng
+                .next_u64()
+                .to_le_bytes()
+                .repeat(4)
+                .try_into()
+                .unwrap_or([0xff; 32])
+        });
+        if !self
+            .order(Command::TokenIssue {
+                hash: token,
+                expires_unix: u64::MAX,
+                uses: Some(1),
+            })
+            .await?
+        {
             return Err("no join token is made".into());
         }
         let (name, addr) = (format!("n{}", node + 1), format!("sim:{}", node + 1));
-        let Applied::Node(id) = self.propose(Command::NodeAdmit { name, addr, key, token }).await? else {
+        let Applied::Node(id) = self
+            .propose(Command::NodeAdmit {
+                name,
+                addr,
+                key,
+                token,
+            })
+            .await?
+        else {
             return Err("the new node got no number".into());
         };
         let old = self.bay(node).all();
@@ -145,15 +227,28 @@ impl World {
     /// # Errors
     /// If there is no decision.
     pub async fn leave(&mut self, node: usize) -> Result<(), String> {
-        let leaves = self.order(Command::NodeLeave { node: self.id(node), leave: true }).await?;
-        self.cover(if leaves { "node leaves" } else { "node cannot leave" });
+        let leaves = self
+            .order(Command::NodeLeave {
+                node: self.id(node),
+                leave: true,
+            })
+            .await?;
+        self.cover(if leaves {
+            "node leaves"
+        } else {
+            "node cannot leave"
+        });
         tracing::info!("fault: n{} leaves: {leaves}", node + 1);
         self.all_vote().await
     }
 
-    /// Waits until all designated voters vote. Until then, the cluster may depend on any one of them.
+    /// Waits until all designated voters vote. Until then, the cluster may depend on any one of
+    /// them.
     async fn all_vote(&self) -> Result<(), String> {
-        self.until("all designated voters vote", |w| w.config().is_some_and(|config| w.is_voting(&config))).await
+        self.until("all designated voters vote", |w| {
+            w.config().is_some_and(|config| w.is_voting(&config))
+        })
+        .await
     }
 
     /// Tells a disk of a node to leave.
@@ -162,9 +257,20 @@ impl World {
     /// If there is no decision.
     pub async fn leave_disk(&mut self, node: usize) -> Result<(), String> {
         let config = self.config().ok_or("no node is up")?;
-        let Some(disk) = self.bay(node).all().iter().find_map(|device| device.id(&config)) else { return Ok(()) };
+        let Some(disk) = self
+            .bay(node)
+            .all()
+            .iter()
+            .find_map(|device| device.id(&config))
+        else {
+            return Ok(());
+        };
         let leaves = self.order(Command::DiskLeave { disk, leave: true }).await?;
-        self.cover(if leaves { "disk leaves" } else { "disk cannot leave" });
+        self.cover(if leaves {
+            "disk leaves"
+        } else {
+            "disk cannot leave"
+        });
         tracing::info!("fault: {disk} leaves: {leaves}");
         Ok(())
     }
@@ -172,7 +278,8 @@ impl World {
     /// Whether the file system draws its space from the pool.
     #[must_use]
     pub fn is_pooled(&self) -> bool {
-        self.config().is_some_and(|config| config.limit_of(self.fs).is_some())
+        self.config()
+            .is_some_and(|config| config.limit_of(self.fs).is_some())
     }
 
     /// Gives the file system empty mirrors. Programs and trims then race for them.
@@ -180,7 +287,9 @@ impl World {
     /// # Errors
     /// If there is no decision.
     pub async fn extend(&mut self) -> Result<(), String> {
-        let Some(growth) = planner::growth(&*self.config().ok_or("no node is up")?, self.fs) else { return Ok(()) };
+        let Some(growth) = planner::growth(&*self.config().ok_or("no node is up")?, self.fs) else {
+            return Ok(());
+        };
         self.order(growth).await.map(drop)
     }
 
@@ -190,8 +299,17 @@ impl World {
     /// If there is no decision.
     pub async fn toggle_drain(&mut self, node: usize) -> Result<(), String> {
         if !self.end_drains().await? {
-            let drains = self.order(Command::Pool(PoolCommand::Drain(Drainee::Node(self.id(node)), true))).await?;
-            self.cover(if drains { "node drains" } else { "node cannot drain" });
+            let drains = self
+                .order(Command::Pool(PoolCommand::Drain(
+                    Drainee::Node(self.id(node)),
+                    true,
+                )))
+                .await?;
+            self.cover(if drains {
+                "node drains"
+            } else {
+                "node cannot drain"
+            });
             tracing::info!("fault: n{} drains: {drains}", node + 1);
         }
         Ok(())
@@ -199,9 +317,17 @@ impl World {
 
     /// Returns whether any node was drained.
     async fn end_drains(&mut self) -> Result<bool, String> {
-        let drained = self.config().map(|config| config.drains.clone()).unwrap_or_default().nodes;
+        let drained = self
+            .config()
+            .map(|config| config.drains.clone())
+            .unwrap_or_default()
+            .nodes;
         for node in &drained {
-            self.order(Command::Pool(PoolCommand::Drain(Drainee::Node(*node), false))).await?;
+            self.order(Command::Pool(PoolCommand::Drain(
+                Drainee::Node(*node),
+                false,
+            )))
+            .await?;
         }
         Ok(!drained.is_empty())
     }
@@ -212,7 +338,8 @@ impl World {
         let config = self.config()?;
         self.up().into_iter().find(|node| {
             let id = self.id(*node);
-            let is_done = config.nodes.get(&id).is_some_and(|n| n.leaving && !n.voter) && !config.has_copies(id);
+            let is_done = config.nodes.get(&id).is_some_and(|n| n.leaving && !n.voter)
+                && !config.has_copies(id);
             is_done && self.view(*node).is_some_and(|view| view.member)
         })
     }
@@ -227,14 +354,22 @@ impl World {
         self.all_vote().await?;
         if let Some(fs) = self.fs(node) {
             // The first sync reports changes that the node lost when it was cut off.
-            let synced = async { if fs.sync().await.is_err() { fs.sync().await } else { Ok(()) } };
-            let synced =
-                tokio::time::timeout(PATIENCE, synced).await.map_err(|_| format!("the sync of n{} does not finish", node + 1))?;
+            let synced = async {
+                if fs.sync().await.is_err() {
+                    fs.sync().await
+                } else {
+                    Ok(())
+                }
+            };
+            let synced = tokio::time::timeout(PATIENCE, synced)
+                .await
+                .map_err(|_| format!("the sync of n{} does not finish", node + 1))?;
             synced.map_err(|e| format!("sync on n{}, which leaves: {e}", node + 1))?;
         }
         self.stop(node).await?;
         let id = self.id(node);
-        self.until("a node that has left is removed", |w| w.is_removed(id)).await?;
+        self.until("a node that has left is removed", |w| w.is_removed(id))
+            .await?;
         self.join(node).await
     }
 
@@ -243,9 +378,13 @@ impl World {
     /// # Errors
     /// If a disk cannot be formatted.
     pub async fn reuse_disks(&mut self) -> Result<(), String> {
-        let Some(config) = self.config() else { return Ok(()) };
+        let Some(config) = self.config() else {
+            return Ok(());
+        };
         for node in 0..self.len() {
-            let left = self.bay(node).take(|device| config.retired.contains(&device.uuid));
+            let left = self
+                .bay(node)
+                .take(|device| config.retired.contains(&device.uuid));
             if left.is_empty() {
                 continue;
             }
@@ -275,19 +414,32 @@ impl World {
         if self.is_pooled() {
             self.end_drains().await?;
         }
-        let is_leaving =
-            |w: &World| w.config().is_some_and(|c| c.nodes.values().any(|n| n.leaving) || c.disks.values().any(|d| d.leaving));
-        let ended = self.until("no node or disk is still leaving", |w| !is_leaving(w) || w.left().is_some());
+        let is_leaving = |w: &World| {
+            w.config().is_some_and(|c| {
+                c.nodes.values().any(|n| n.leaving) || c.disks.values().any(|d| d.leaving)
+            })
+        };
+        let ended = self.until("no node or disk is still leaving", |w| {
+            !is_leaving(w) || w.left().is_some()
+        });
         if tokio::time::timeout(LEAVE_MAX, ended).await.is_err()
             && let Some(config) = self.config()
         {
             for (node, _) in config.nodes.iter().filter(|(_, n)| n.leaving) {
                 self.cover("node stays after all");
-                self.order(Command::NodeLeave { node: *node, leave: false }).await?;
+                self.order(Command::NodeLeave {
+                    node: *node,
+                    leave: false,
+                })
+                .await?;
             }
             for (disk, _) in config.disks.iter().filter(|(_, d)| d.leaving) {
                 self.cover("disk stays after all");
-                self.order(Command::DiskLeave { disk: *disk, leave: false }).await?;
+                self.order(Command::DiskLeave {
+                    disk: *disk,
+                    leave: false,
+                })
+                .await?;
             }
         }
         self.reuse_disks().await
@@ -310,7 +462,10 @@ impl World {
 
     /// Exchanges the disks of two machines that are down.
     pub fn swap_disks(&mut self, a: usize, b: usize) {
-        assert!(!self.is_up(a) && !self.is_up(b), "the nodes' processes still use the disks");
+        assert!(
+            !self.is_up(a) && !self.is_up(b),
+            "the nodes' processes still use the disks"
+        );
         self.cover("disks swapped");
         tracing::info!("fault: n{} and n{} have each other's disks", a + 1, b + 1);
         let [of_a, of_b] = [a, b].map(|node| self.bay(node).take(|_| true));
@@ -328,7 +483,11 @@ impl World {
             self.clock(node).set_speed(speed);
         } else {
             self.cover("wall clock set");
-            let max = if self.planted == Some(Planted::WildClocks) { WALL_MAX * 100 } else { WALL_MAX };
+            let max = if self.planted == Some(Planted::WildClocks) {
+                WALL_MAX * 100
+            } else {
+                WALL_MAX
+            };
             let off = self.rng.below(2 * max.as_millis() as u64) as i64 - max.as_millis() as i64;
             tracing::info!("fault: the wall clock of n{} is off by {off} ms", node + 1);
             self.wall(node).set(off);
@@ -347,10 +506,17 @@ impl World {
     }
 }
 
-/// A planted bug: a formatted disk keeps its old tags and contents. An old bitmap would make the node clear them.
+/// A planted bug: a formatted disk keeps its old tags and contents. An old bitmap would make the
+/// node clear them.
 fn keep_contents(old: &SimDisk, new: &SimDisk) {
-    let Some(geometry) = Geometry::for_disk(mirror::BlockDevice::blocks(new)) else { return };
-    for block in old.written().into_iter().filter(|block| *block >= geometry.tags_start) {
+    let Some(geometry) = Geometry::for_disk(mirror::BlockDevice::blocks(new)) else {
+        return;
+    };
+    for block in old
+        .written()
+        .into_iter()
+        .filter(|block| *block >= geometry.tags_start)
+    {
         new.poke(block, old.peek_durable(block));
     }
 }

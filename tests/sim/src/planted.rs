@@ -3,11 +3,13 @@
 //! Excludes: those between the shared disk and what it calls (`taps`).
 
 use super::Planted;
-use cluster::config::{Applied, Command, Config, MemberState, PoolCommand, Standing, Step, Tenancies};
+use cluster::config::{
+    Applied, Command, Config, MemberState, PoolCommand, Standing, Step, Tenancies,
+};
 use cluster::transport::{PathFault, Receipt};
 use cluster::{
-    BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, MemberList, Message, NodeId, PeerWatcher,
-    ProposeError, Receiver, Transport, VecMap, View, watch,
+    BoxFuture, Channel, Cluster, DiskId, Epoch, Incarnation, Instant, Layer, MemberList, Message,
+    NodeId, PeerWatcher, ProposeError, Receiver, Transport, VecMap, View, watch,
 };
 use std::sync::Arc;
 
@@ -15,11 +17,18 @@ use std::sync::Arc;
 pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn Cluster> {
     match bug {
         Some(bug @ (Planted::EndlessLease | Planted::UnseenImages | Planted::NoGrowth)) => {
-            Arc::new(Wrapped { bug, view: inner.view(), inner })
+            Arc::new(Wrapped {
+                bug,
+                view: inner.view(),
+                inner,
+            })
         }
-        Some(bug @ (Planted::HastyRecovery | Planted::HastyCopies | Planted::UnclearedAreas | Planted::RestartingResyncs)) => {
-            Arc::new(Wrapped::lying(inner, bug))
-        }
+        Some(
+            bug @ (Planted::HastyRecovery
+            | Planted::HastyCopies
+            | Planted::UnclearedAreas
+            | Planted::RestartingResyncs),
+        ) => Arc::new(Wrapped::lying(inner, bug)),
         Some(bug @ Planted::MissingFences) => Arc::new(Wrapped::lying(inner, bug)),
         _ => inner,
     }
@@ -28,7 +37,9 @@ pub(super) fn cluster(bug: Option<Planted>, inner: Arc<dyn Cluster>) -> Arc<dyn 
 /// Likewise between a node and the network.
 pub(super) fn transport(bug: Option<Planted>, inner: Arc<dyn Transport>) -> Arc<dyn Transport> {
     match bug {
-        Some(bug @ (Planted::BlindPaths | Planted::StrandedRevokes)) => Arc::new(Wire { inner, bug }),
+        Some(bug @ (Planted::BlindPaths | Planted::StrandedRevokes)) => {
+            Arc::new(Wire { inner, bug })
+        }
         _ => inner,
     }
 }
@@ -44,7 +55,9 @@ impl Transport for Wire {
         self.inner.local()
     }
     fn send(&self, to: NodeId, channel: Channel, message: Message) {
-        let is_mute = self.bug == Planted::StrandedRevokes && self.local() == NodeId(1) && super::elapsed().as_secs() >= 20;
+        let is_mute = self.bug == Planted::StrandedRevokes
+            && self.local() == NodeId(1)
+            && super::elapsed().as_secs() >= 20;
         if !(is_mute && channel == Channel::Token) {
             self.inner.send(to, channel, message);
         }
@@ -62,7 +75,11 @@ impl Transport for Wire {
         self.inner.watch(watcher);
     }
     fn path_faults(&self) -> VecMap<NodeId, PathFault> {
-        if self.bug == Planted::BlindPaths { VecMap::new() } else { self.inner.path_faults() }
+        if self.bug == Planted::BlindPaths {
+            VecMap::new()
+        } else {
+            self.inner.path_faults()
+        }
     }
     fn strides(&self, to: NodeId, channel: Channel) -> u64 {
         self.inner.strides(to, channel)
@@ -83,7 +100,8 @@ pub(super) fn in_disk(bug: Option<Planted>) -> Option<sld::absence::Planted> {
     }
 }
 
-/// A cluster with a planted bug: an endless lease, wrong views, or reports that are missing or premature.
+/// A cluster with a planted bug: an endless lease, wrong views, or reports that are missing or
+/// premature.
 struct Wrapped {
     inner: Arc<dyn Cluster>,
     bug: Planted,
@@ -117,21 +135,33 @@ fn lie(bug: Planted, view: &View) -> Arc<View> {
         Planted::HastyRecovery => view.recovered = Layer::Fs,
         Planted::UnclearedAreas => {
             let config = Arc::make_mut(&mut view.config);
-            config.disks.values_mut().for_each(|disk| disk.waste.clear());
+            config
+                .disks
+                .values_mut()
+                .for_each(|disk| disk.waste.clear());
             // Each recovery would see that the label lacks these clearings, and order them again.
             config.revisions.cleared = VecMap::new();
         }
         Planted::MissingFences => {
             for own in Arc::make_mut(&mut view.config).snapshots.values_mut() {
-                if own.tenancies.all().any(|tenancy| (tenancy.node, tenancy.standing) == (view.me, Standing::Lost)) {
+                if own
+                    .tenancies
+                    .all()
+                    .any(|tenancy| (tenancy.node, tenancy.standing) == (view.me, Standing::Lost))
+                {
                     own.tenancies = Tenancies::default();
                 }
             }
         }
         Planted::RestartingResyncs => {
-            // Both epochs mean the whole copy, but a resync keeps its place only while they stay the same.
+            // Both epochs mean the whole copy, but a resync keeps its place only while they stay
+            // the same.
             let config = Arc::make_mut(&mut view.config);
-            for copy in config.mirrors.values_mut().flat_map(|mirror| &mut mirror.members) {
+            for copy in config
+                .mirrors
+                .values_mut()
+                .flat_map(|mirror| &mut mirror.members)
+            {
                 if let MemberState::Syncing { since } = &mut copy.state {
                     *since = Epoch(config.epoch.0 % 2);
                 }
@@ -148,14 +178,35 @@ fn too_soon(bug: Planted, me: NodeId, config: &Config) -> Vec<Command> {
     match bug {
         Planted::UnclearedAreas => {
             let disks = config.disks.iter().filter(|(id, _)| mine(**id));
-            disks.flat_map(|(id, disk)| disk.waste.iter().map(|area| Command::AreaCleared { disk: *id, area: *area })).collect()
+            disks
+                .flat_map(|(id, disk)| {
+                    disk.waste.iter().map(|area| Command::AreaCleared {
+                        disk: *id,
+                        area: *area,
+                    })
+                })
+                .collect()
         }
         Planted::HastyCopies => {
-            let copies = config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
-            let is_new =
-                |copy: &cluster::config::Member| copy.state == MemberState::Syncing { since: Epoch(0) } && mine(copy.disk);
-            let new: Vec<_> = copies.filter(|(_, copy)| is_new(copy)).map(|(id, copy)| (id, copy.disk)).collect();
-            if new.is_empty() { Vec::new() } else { vec![Command::MembersSynced { copies: new, epoch: config.epoch }] }
+            let copies = config
+                .mirrors
+                .iter()
+                .flat_map(|(id, mirror)| mirror.members.iter().map(move |copy| (*id, copy)));
+            let is_new = |copy: &cluster::config::Member| {
+                copy.state == MemberState::Syncing { since: Epoch(0) } && mine(copy.disk)
+            };
+            let new: Vec<_> = copies
+                .filter(|(_, copy)| is_new(copy))
+                .map(|(id, copy)| (id, copy.disk))
+                .collect();
+            if new.is_empty() {
+                Vec::new()
+            } else {
+                vec![Command::MembersSynced {
+                    copies: new,
+                    epoch: config.epoch,
+                }]
+            }
         }
         _ => Vec::new(),
     }
@@ -175,7 +226,11 @@ impl Cluster for Wrapped {
         self.inner.own_since()
     }
     fn lease_until(&self) -> Instant {
-        if self.bug == Planted::EndlessLease { Instant(u64::MAX) } else { self.inner.lease_until() }
+        if self.bug == Planted::EndlessLease {
+            Instant(u64::MAX)
+        } else {
+            self.inner.lease_until()
+        }
     }
     fn now(&self) -> Instant {
         self.inner.now()
@@ -195,7 +250,9 @@ impl Cluster for Wrapped {
             _ => false,
         };
         if is_lost {
-            return Box::pin(std::future::ready(Err(ProposeError::Refused("a bug".into()))));
+            return Box::pin(std::future::ready(Err(ProposeError::Refused(
+                "a bug".into(),
+            ))));
         }
         self.inner.propose(command)
     }

@@ -1,16 +1,18 @@
 //! Register files, which a concurrent workload writes, and the rules for reads of them.
 //!
-//! A register is a file with one writer, which always writes the whole file with the pattern of a version. So a read must
-//! return exactly one version. That version must not be newer than the last one whose write has begun. It must not be older
-//! than the *floor*, which is the newest of these:
+//! A register is a file with one writer, which always writes the whole file with the pattern of a
+//! version. So a read must return exactly one version. That version must not be newer than the last
+//! one whose write has begun. It must not be older than the *floor*, which is the newest of these:
 //! - the last version that was fsync'd
 //! - the last version that another node has read, because it was on the disks by then
-//! - the last version whose `write` has returned, if the writer's node cannot have lost anything since
+//! - the last version whose `write` has returned, if the writer's node cannot have lost anything
+//!   since
 //!
-//! A node that is cut off loses nothing, unless another node uses the register or the run gives it a reason to drop everything.
+//! A node that is cut off loses nothing, unless another node uses the register or the run gives it
+//! a reason to drop everything.
 //!
-//! If another node reads less than what the writer has written, it has *missed* the versions in between. No read may ever return
-//! one of them, and the writer's next fsync must fail.
+//! If another node reads less than what the writer has written, it has *missed* the versions in
+//! between. No read may ever return one of them, and the writer's next fsync must fail.
 //!
 //! Excludes: the reads and writes (`concurrent`), and faults (`world`).
 
@@ -29,7 +31,8 @@ pub struct Register {
     pub len: usize,
     /// The newest version whose write has begun.
     pub begun: Version,
-    /// The newest version whose write has returned since the writer's node could last have lost something.
+    /// The newest version whose write has returned since the writer's node could last have lost
+    /// something.
     pub written: Version,
     /// The newest version that an fsync has covered.
     pub synced: Version,
@@ -55,10 +58,14 @@ pub struct Before {
 }
 
 impl Before {
-    /// The read may have followed an old name before a return, and have opened its file afterwards. It then proves nothing missed.
+    /// The read may have followed an old name before a return, and have opened its file afterwards.
+    /// It then proves nothing missed.
     #[must_use]
     pub fn by_old_name(self) -> Before {
-        Before { returned: 0, ..self }
+        Before {
+            returned: 0,
+            ..self
+        }
     }
 }
 
@@ -66,7 +73,11 @@ impl Register {
     /// Creates a register whose file is still empty.
     #[must_use]
     pub fn new(number: u32, len: usize) -> Self {
-        Register { number, len, ..Register::default() }
+        Register {
+            number,
+            len,
+            ..Register::default()
+        }
     }
 
     /// The `fill` for a version's pattern.
@@ -103,7 +114,10 @@ impl Register {
     pub fn judge_fsync(&self) -> Result<(), String> {
         let untold = self.missed.last().filter(|missed| **missed > self.told);
         untold.map_or(Ok(()), |missed| {
-            Err(format!("register {}: fsync succeeds, but a read has missed version {missed}", self.number))
+            Err(format!(
+                "register {}: fsync succeeds, but a read has missed version {missed}",
+                self.number
+            ))
         })
     }
 
@@ -124,24 +138,51 @@ impl Register {
     /// A read begins.
     #[must_use]
     pub fn before(&self) -> Before {
-        Before { floor: self.floor(), losses: self.losses, returned: self.returned }
+        Before {
+            floor: self.floor(),
+            losses: self.losses,
+            returned: self.returned,
+        }
     }
 
     /// Checks the result of a read. The error describes the problem.
-    pub fn judge(&mut self, before: Before, bytes: &[u8], by_writer: bool) -> Result<Version, String> {
+    pub fn judge(
+        &mut self,
+        before: Before,
+        bytes: &[u8],
+        by_writer: bool,
+    ) -> Result<Version, String> {
         // If the node may have lost something during the read, only durable versions count.
-        let floor = if before.losses == self.losses { before.floor } else { before.floor.min(self.durable()) };
+        let floor = if before.losses == self.losses {
+            before.floor
+        } else {
+            before.floor.min(self.durable())
+        };
         let version = self.version_of(bytes).ok_or_else(|| {
-            format!("register {}: {} bytes that match no version: {}", self.number, bytes.len(), self.describe(bytes))
+            format!(
+                "register {}: {} bytes that match no version: {}",
+                self.number,
+                bytes.len(),
+                self.describe(bytes)
+            )
         })?;
         if version > self.begun {
-            return Err(format!("register {}: read version {version}, but only {} was begun", self.number, self.begun));
+            return Err(format!(
+                "register {}: read version {version}, but only {} was begun",
+                self.number, self.begun
+            ));
         }
         if version < floor {
-            return Err(format!("register {}: read version {version} after version {floor} was there: {self:?}", self.number));
+            return Err(format!(
+                "register {}: read version {version} after version {floor} was there: {self:?}",
+                self.number
+            ));
         }
         if self.missed.contains(&version) {
-            return Err(format!("register {}: read version {version}, which an earlier read has missed", self.number));
+            return Err(format!(
+                "register {}: read version {version}, which an earlier read has missed",
+                self.number
+            ));
         }
         if !by_writer {
             self.missed.extend(version + 1..=before.returned);
@@ -179,7 +220,11 @@ impl Register {
                 _ => parts.push((name, chunk.len())),
             }
         }
-        parts.iter().map(|(name, n)| format!("{n} of {name}")).collect::<Vec<_>>().join(", ")
+        parts
+            .iter()
+            .map(|(name, n)| format!("{n} of {name}"))
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 
@@ -201,16 +246,30 @@ mod tests {
         assert_eq!(r.judge(before, &of(3), true), Ok(3));
         assert!(r.judge(before, &of(4), true).is_err(), "from the future");
         let torn = [&of(2)[..512], &of(3)[512..]].concat();
-        assert!(r.judge(before, &torn, true).unwrap_err().contains("512 of v2, 488 of v3"));
+        assert!(
+            r.judge(before, &torn, true)
+                .unwrap_err()
+                .contains("512 of v2, 488 of v3")
+        );
         r.lose();
         assert_eq!(r.judge(before, &of(1), true), Ok(1));
-        assert!(r.judge(before, &[], true).is_err(), "the synced version is lost");
+        assert!(
+            r.judge(before, &[], true).is_err(),
+            "the synced version is lost"
+        );
         assert_eq!(r.judge_fsync(), Ok(()));
         assert_eq!(r.judge(r.before(), &of(2), false), Ok(2));
-        assert!(r.judge(r.before(), &of(3), true).unwrap_err().contains("has missed"));
+        assert!(
+            r.judge(r.before(), &of(3), true)
+                .unwrap_err()
+                .contains("has missed")
+        );
         assert!(r.judge_fsync().is_err(), "the writer must hear of it");
         r.tell();
         assert_eq!(r.judge_fsync(), Ok(()));
-        assert!(r.judge(r.before(), &of(1), false).is_err(), "went back after another node had seen it");
+        assert!(
+            r.judge(r.before(), &of(1), false).is_err(),
+            "went back after another node had seen it"
+        );
     }
 }

@@ -1,11 +1,14 @@
-//! Services on simulated nodes, under cuts, freezes, crashes, restarts and wrong clocks, while an administrator changes them.
+//! Services on simulated nodes, under cuts, freezes, crashes, restarts and wrong clocks, while an
+//! administrator changes them.
 //!
 //! The run checks:
-//! - No two supervisors have a service lease for one resource group, or run one program or address (`supervisors`).
+//! - No two supervisors have a service lease for one resource group, or run one program or address
+//!   (`supervisors`).
 //! - After the faults, each service runs exactly once, and `status` on each node names its place.
 //! - The same holds soon after one node has failed for good.
 //! - A restart of each daemon starts no program.
-//! - No write of an ended term appears, and the other programs of its node keep their changes (`terms`).
+//! - No write of an ended term appears, and the other programs of its node keep their changes
+//!   (`terms`).
 
 use super::Planted;
 use super::supervisors::{Floor, SimMachine};
@@ -23,13 +26,17 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The files that the administrator applies. They move services between groups, and addresses between services. The last one
-/// differs from the first only in addresses.
+/// The files that the administrator applies. They move services between groups, and addresses
+/// between services. The last one differs from the first only in addresses.
 const FILES: [&str; 4] = [
-    "a = { ip = '::2' }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = 'true', after = 'b' }",
-    "a = { ip = '::3', apart = 'c' }\nb = { ip = '::2', check = 'true' }\nc = { command = 'true', with = 'b', reload = 'true' }",
-    "b = { command = 'true' }\nc = { ip = '::2', on = 'n2, n1, n3' }\na = { ip = '::3', with = 'c' }",
-    "a = { ip = ['::2', '::4'] }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = 'true', after = 'b' }",
+    "a = { ip = '::2' }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = 'true', \
+     after = 'b' }",
+    "a = { ip = '::3', apart = 'c' }\nb = { ip = '::2', check = 'true' }\nc = { command = 'true', \
+     with = 'b', reload = 'true' }",
+    "b = { command = 'true' }\nc = { ip = '::2', on = 'n2, n1, n3' }\na = { ip = '::3', with = \
+     'c' }",
+    "a = { ip = ['::2', '::4'] }\nb = { ip = '::3', check = 'true', with = 'a' }\nc = { command = \
+     'true', after = 'b' }",
 ];
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The time for all services to run again. After many failures, the attempts are a minute apart.
@@ -51,7 +58,13 @@ pub(super) struct Run<'a> {
 
 pub(super) fn apply_all(file: &str) -> Order {
     let entries = services::language::read(file.as_bytes()).expect("the file is valid");
-    Order::Apply { file: "file".into(), entries, dry_run: false, prune: true, deletes: Vec::new() }
+    Order::Apply {
+        file: "file".into(),
+        entries,
+        dry_run: false,
+        prune: true,
+        deletes: Vec::new(),
+    }
 }
 
 fn apply(file: &str) -> Order {
@@ -60,7 +73,11 @@ fn apply(file: &str) -> Order {
 
 async fn carry_out(services: Arc<Services>, order: Order) -> Result<(), String> {
     let (answers, _) = mpsc::channel(1);
-    services.carry_out(order, &answers).await.map(drop).map_err(|failure| failure.message)
+    services
+        .carry_out(order, &answers)
+        .await
+        .map(drop)
+        .map_err(|failure| failure.message)
 }
 
 /// Runs services under this many faults and commands.
@@ -71,14 +88,25 @@ pub async fn run(world: &mut World, steps: usize, has_faults: bool) -> Result<()
     let mut run = Run::new(world);
     let result = run.all(steps, has_faults).await;
     let violation = run.floor.lock().violation.take();
-    violation.map_or(result, Err).map_err(|what| format!("{what}\n{}", run.world.dump()))
+    violation
+        .map_or(result, Err)
+        .map_err(|what| format!("{what}\n{}", run.world.dump()))
 }
 
 impl<'a> Run<'a> {
     pub(super) fn new(world: &'a mut World) -> Run<'a> {
         let rng = world.rng.fork();
-        let floor = Floor::new((0..world.len()).map(|node| world.clock(node).clone()), rng, world.planted);
-        Run { services: vec![None; world.len()], world, floor, on_attach: Box::new(|_, _| {}) }
+        let floor = Floor::new(
+            (0..world.len()).map(|node| world.clock(node).clone()),
+            rng,
+            world.planted,
+        );
+        Run {
+            services: vec![None; world.len()],
+            world,
+            floor,
+            on_attach: Box::new(|_, _| {}),
+        }
     }
 
     pub(super) fn attach_all(&mut self) {
@@ -99,7 +127,11 @@ impl<'a> Run<'a> {
             } else {
                 administer(self, node)
             }
-            let longest = if self.world.rng.percent(50) { 300 } else { 3000 };
+            let longest = if self.world.rng.percent(50) {
+                300
+            } else {
+                3000
+            };
             sleep(Duration::from_millis(self.world.rng.below(longest))).await;
             self.floor.lock().violation.clone().map_or(Ok(()), Err)?;
         }
@@ -131,12 +163,21 @@ impl<'a> Run<'a> {
 
     /// Starts the services on a node, as its daemon does.
     fn attach(&mut self, node: usize, has_locks: bool) {
-        let Some(running) = self.world.node(node) else { return };
+        let Some(running) = self.world.node(node) else {
+            return;
+        };
         let mut timing = Timing::quick();
         if self.world.planted == Some(Planted::HastySuccessors) && node == 0 {
             timing.dead = timing.lease;
         }
-        let services = Services::new(running.clone(), Arc::new(SimMachine { floor: self.floor.clone(), node }), timing);
+        let services = Services::new(
+            running.clone(),
+            Arc::new(SimMachine {
+                floor: self.floor.clone(),
+                node,
+            }),
+            timing,
+        );
         self.services[node] = Some(services.clone());
         (self.on_attach)(&running, &services);
         running.spawn(async move { services.resume(has_locks).await });
@@ -149,14 +190,19 @@ impl<'a> Run<'a> {
     }
 
     pub(super) async fn order(&self, node: usize, order: Order) -> Result<(), String> {
-        carry_out(self.services[node].clone().ok_or("the node is down")?, order.clone())
-            .await
-            .map_err(|why| format!("{order:?}: {why}"))
+        carry_out(
+            self.services[node].clone().ok_or("the node is down")?,
+            order.clone(),
+        )
+        .await
+        .map_err(|why| format!("{order:?}: {why}"))
     }
 
     fn administer(&mut self, node: usize) {
         let rng = &mut self.world.rng;
-        let name = NAMES[rng.below(3) as usize].parse().expect("the name is valid");
+        let name = NAMES[rng.below(3) as usize]
+            .parse()
+            .expect("the name is valid");
         let other = format!("n{}", 1 + rng.below(self.services.len() as u64));
         let order = match rng.below(10) {
             0 | 1 => apply(FILES[rng.below(FILES.len() as u64) as usize]),
@@ -165,9 +211,15 @@ impl<'a> Run<'a> {
             4 => Order::Start(name),
             5 => Order::Restart(name),
             6 => Order::Remove(name),
-            7 => Order::Maintain { name, cancel: rng.percent(50) },
+            7 => Order::Maintain {
+                name,
+                cancel: rng.percent(50),
+            },
             8 => Order::Reload(name),
-            _ => Order::Standby { node: other, cancel: rng.percent(60) },
+            _ => Order::Standby {
+                node: other,
+                cancel: rng.percent(60),
+            },
         };
         self.begin(node, order);
     }
@@ -175,7 +227,13 @@ impl<'a> Run<'a> {
     pub(super) fn toggle_standby(&mut self, node: usize) {
         let other = format!("n{}", 1 + self.world.rng.below(self.services.len() as u64));
         let cancel = self.world.rng.percent(60);
-        self.begin(node, Order::Standby { node: other, cancel });
+        self.begin(
+            node,
+            Order::Standby {
+                node: other,
+                cancel,
+            },
+        );
     }
 
     /// Gives a command, and does not wait for it.
@@ -187,10 +245,16 @@ impl<'a> Run<'a> {
     }
 
     async fn fault(&mut self, node: usize) -> Result<(), String> {
-        let Some(services) = self.services[node].clone().filter(|_| self.world.is_up(node)) else {
+        let Some(services) = self.services[node]
+            .clone()
+            .filter(|_| self.world.is_up(node))
+        else {
             return self.start(node, false).await;
         };
-        let (other, time) = ((node + 1) % self.world.len(), Duration::from_millis(self.world.rng.below(5000)));
+        let (other, time) = (
+            (node + 1) % self.world.len(),
+            Duration::from_millis(self.world.rng.below(5000)),
+        );
         match self.world.rng.below(16) {
             0 => self.world.kill(node),
             1 => {
@@ -201,7 +265,9 @@ impl<'a> Run<'a> {
             3 => self.world.cut_one_way(node, other),
             4 | 5 => {
                 self.world.cover("freeze");
-                self.floor.lock().freeze(node, time, self.world.rng.percent(50));
+                self.floor
+                    .lock()
+                    .freeze(node, time, self.world.rng.percent(50));
                 self.world.isolate(node);
                 sleep(time).await;
                 self.world.heal();
@@ -209,13 +275,19 @@ impl<'a> Run<'a> {
             6 | 7 => self.restart(node, false).await?,
             8 => {
                 self.world.cover("clock speed");
-                self.world.clock(node).clone().set_speed(self.world.rng.below(100_000) as i64 - 50_000);
+                self.world
+                    .clock(node)
+                    .clone()
+                    .set_speed(self.world.rng.below(100_000) as i64 - 50_000);
             }
             12 => {
                 self.world.cover("program missing");
                 self.floor.lock().install(node, self.world.rng.percent(30));
             }
-            9 => self.floor.lock().crash_something(node, self.world.rng.percent(30)),
+            9 => self
+                .floor
+                .lock()
+                .crash_something(node, self.world.rng.percent(30)),
             10 => {
                 self.floor.lock().allow(node, self.world.rng.percent(50));
                 services.follow_consent();
@@ -235,23 +307,46 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Restarts a daemon as `pulsar restart` does. Unless `is_sure`, the restart may fail at each step.
+    /// Restarts a daemon as `pulsar restart` does. Unless `is_sure`, the restart may fail at each
+    /// step.
     async fn restart(&mut self, node: usize, is_sure: bool) -> Result<(), String> {
-        let (running, services) = self.world.node(node).zip(self.services[node].clone()).ok_or("the node is down")?;
+        let (running, services) = self
+            .world
+            .node(node)
+            .zip(self.services[node].clone())
+            .ok_or("the node is down")?;
         let hand_over = async {
             let restarting = services.expect_restart(false).await.ok()?;
-            running.announce(node::Notice::Restarting(running.cluster().local())).await;
-            let _ = running.cluster().view().wait_for(|view| view.recovered == Layer::Fs).await;
+            running
+                .announce(node::Notice::Restarting(running.cluster().local()))
+                .await;
+            let _ = running
+                .cluster()
+                .view()
+                .wait_for(|view| view.recovered == Layer::Fs)
+                .await;
             Some((restarting, running.locks().0.save_locks()))
         };
         let outcome = if is_sure { 9 } else { self.world.rng.below(8) };
-        let Some((_restarting, saved_locks)) = timeout(RESTART_MAX, hand_over).await.ok().flatten().filter(|_| outcome > 0)
+        let Some((_restarting, saved_locks)) = timeout(RESTART_MAX, hand_over)
+            .await
+            .ok()
+            .flatten()
+            .filter(|_| outcome > 0)
         else {
-            return if is_sure { Err(format!("n{} cannot hand over", node + 1)) } else { Ok(()) };
+            return if is_sure {
+                Err(format!("n{} cannot hand over", node + 1))
+            } else {
+                Ok(())
+            };
         };
         self.world.cover("restart with resource groups");
         self.world.kill(node);
-        let saved_locks = if outcome == 1 { Default::default() } else { saved_locks };
+        let saved_locks = if outcome == 1 {
+            Default::default()
+        } else {
+            saved_locks
+        };
         let has_locks = services::has_resource_groups(&saved_locks);
         self.world.nodes[node].saved_locks = saved_locks;
         self.start(node, has_locks).await?;
@@ -272,13 +367,22 @@ impl<'a> Run<'a> {
             if !self.world.is_up(node) {
                 self.start(node, false).await?;
             }
-            self.services[node].iter().for_each(Services::follow_consent);
+            self.services[node]
+                .iter()
+                .for_each(Services::follow_consent);
         }
         self.world.settled().await?;
         // The commands that have waited for a majority come first.
         sleep(Duration::from_secs(5)).await;
         for node in 1..=self.world.len() {
-            self.order(0, Order::Standby { node: format!("n{node}"), cancel: true }).await?;
+            self.order(
+                0,
+                Order::Standby {
+                    node: format!("n{node}"),
+                    cancel: true,
+                },
+            )
+            .await?;
         }
         Ok(())
     }
@@ -289,14 +393,32 @@ impl<'a> Run<'a> {
         // These fail while a service that they need is stopped, or pauses after its failures.
         let file = FILES[self.world.rng.below(FILES.len() as u64) as usize];
         // A cluster with an older node refuses the new options.
-        let is_mixed = self.world.nodes.iter().any(|machine| *machine.host.level.lock() < Level::HOLDS);
+        let is_mixed = self
+            .world
+            .nodes
+            .iter()
+            .any(|machine| *machine.host.level.lock() < Level::HOLDS);
         let file = if is_mixed { FILES[0] } else { file };
         for name in NAMES {
-            let _ = self.order(0, Order::Maintain { name: name.parse()?, cancel: true }).await;
+            let _ = self
+                .order(
+                    0,
+                    Order::Maintain {
+                        name: name.parse()?,
+                        cancel: true,
+                    },
+                )
+                .await;
         }
         for _ in 0..2 {
             let _ = self.order(0, apply(file)).await;
-            for status in self.services[0].clone().ok_or("n1 is down")?.overview().await.services {
+            for status in self.services[0]
+                .clone()
+                .ok_or("n1 is down")?
+                .overview()
+                .await
+                .services
+            {
                 if status.state == ServiceState::Stopped {
                     let _ = self.order(0, Order::Start(status.name.parse()?)).await;
                 }
@@ -306,8 +428,16 @@ impl<'a> Run<'a> {
     }
 
     async fn lose_an_owner(&mut self) -> Result<(), String> {
-        let node = self.floor.lock().programs().first().ok_or("nothing runs")?.1;
-        self.world.until("all copies are in sync", World::in_sync).await?;
+        let node = self
+            .floor
+            .lock()
+            .programs()
+            .first()
+            .ok_or("nothing runs")?
+            .1;
+        self.world
+            .until("all copies are in sync", World::in_sync)
+            .await?;
         if self.world.len() < 3 {
             return Ok(());
         }
@@ -332,21 +462,40 @@ impl<'a> Run<'a> {
         loop {
             let mut programs = self.floor.lock().programs();
             programs.retain(|(_, node)| Some(*node) != lost);
-            let mut wrong = (!programs.iter().map(|(name, _)| name).eq(NAMES)).then(|| "the programs are wrong".to_owned());
-            for (node, services) in self.services.iter().enumerate().filter(|(node, _)| Some(*node) != lost) {
-                let said = services.as_ref().ok_or("a node is down")?.overview().await.services;
+            let mut wrong = (!programs.iter().map(|(name, _)| name).eq(NAMES))
+                .then(|| "the programs are wrong".to_owned());
+            for (node, services) in self
+                .services
+                .iter()
+                .enumerate()
+                .filter(|(node, _)| Some(*node) != lost)
+            {
+                let said = services
+                    .as_ref()
+                    .ok_or("a node is down")?
+                    .overview()
+                    .await
+                    .services;
                 let is_said = |(name, place): &(String, usize)| {
-                    said.iter()
-                        .any(|s| s.name == *name && s.state == ServiceState::Running && s.node == Some(format!("n{}", place + 1)))
+                    said.iter().any(|s| {
+                        s.name == *name
+                            && s.state == ServiceState::Running
+                            && s.node == Some(format!("n{}", place + 1))
+                    })
                 };
                 if wrong.is_some() || !programs.iter().all(is_said) {
-                    wrong = Some(format!("these programs run: {programs:?}, and n{} says {said:#?}", node + 1));
+                    wrong = Some(format!(
+                        "these programs run: {programs:?}, and n{} says {said:#?}",
+                        node + 1
+                    ));
                     break;
                 }
             }
             match wrong {
                 None => return Ok(()),
-                Some(what) if began.elapsed() > limit => return Err(format!("after {limit:?}, {what}")),
+                Some(what) if began.elapsed() > limit => {
+                    return Err(format!("after {limit:?}, {what}"));
+                }
                 Some(_) => sleep(Duration::from_millis(300)).await,
             }
         }

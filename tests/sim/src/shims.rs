@@ -1,4 +1,5 @@
-//! The simulated shims of a troupe's members. They run the product's member, with a program that adds numbers.
+//! The simulated shims of a troupe's members. They run the product's member, with a program that
+//! adds numbers.
 
 use super::Planted;
 use cluster::testing::Rng;
@@ -15,7 +16,8 @@ pub(super) struct Traits {
 
 /// Reads lines like `add 5`, and replies with the number of its calls, their sum, and a note.
 ///
-/// `toss` makes the note a random number, `die` ends the program, and `pass` also adds the number in the troupe `b`.
+/// `toss` makes the note a random number, `die` ends the program, and `pass` also adds the number
+/// in the troupe `b`.
 pub(super) struct Adder {
     /// `None` while no program runs.
     state: Option<[u64; 3]>,
@@ -28,7 +30,13 @@ pub(super) struct Adder {
 impl Adder {
     pub(super) fn new(node: usize, traits: Traits, planted: Option<Planted>, rng: Rng) -> Adder {
         let lies = traits.liar == Some(node);
-        Adder { state: None, lies, planted, rng, busy: Duration::ZERO }
+        Adder {
+            state: None,
+            lies,
+            planted,
+            rng,
+            busy: Duration::ZERO,
+        }
     }
 
     pub(super) fn crash(&mut self) {
@@ -52,18 +60,32 @@ impl Program for Adder {
         match heard {
             Heard::Answer(answer) => *note = answer.is_ok().into(),
             Heard::Line(line) => {
-                let (verb, number) =
-                    str::from_utf8(line).ok().and_then(|line| line.split_once(' ')).expect("a call has two words");
-                let times = if self.planted == Some(Planted::DoubledCalls) && *count == 20 { 2 } else { 1 };
+                let (verb, number) = str::from_utf8(line)
+                    .ok()
+                    .and_then(|line| line.split_once(' '))
+                    .expect("a call has two words");
+                let times = if self.planted == Some(Planted::DoubledCalls) && *count == 20 {
+                    2
+                } else {
+                    1
+                };
                 *count += 1;
-                *sum += times * number.parse::<u64>().expect("a number") + u64::from(self.lies && self.rng.percent(10));
+                *sum += times * number.parse::<u64>().expect("a number")
+                    + u64::from(self.lies && self.rng.percent(10));
                 match verb {
                     "toss" => *note = self.rng.next_u64(),
                     "die" => {
-                        return self.state.take().map_or(Err("has ended".into()), |_| Err("has crashed".into()));
+                        return self
+                            .state
+                            .take()
+                            .map_or(Err("has ended".into()), |_| Err("has crashed".into()));
                     }
                     "pass" => {
-                        return Ok(Said::Call(Nested { troupe: "b".parse()?, line: format!("add {number}").into(), id: None }));
+                        return Ok(Said::Call(Nested {
+                            troupe: "b".parse()?,
+                            line: format!("add {number}").into(),
+                            id: None,
+                        }));
                     }
                     _ => {}
                 }
@@ -77,12 +99,22 @@ impl Program for Adder {
     }
 
     fn save(&mut self) -> Result<Vec<u8>, String> {
-        Ok(self.state.ok_or("has ended")?.map(u64::to_le_bytes).concat())
+        Ok(self
+            .state
+            .ok_or("has ended")?
+            .map(u64::to_le_bytes)
+            .concat())
     }
 
     fn restore(&mut self, image: &[u8]) -> Result<(), String> {
         let is_hollow = self.planted == Some(Planted::HollowImages);
-        self.state = Some(std::array::from_fn(|at| if is_hollow { 0 } else { u64::from_le_bytes(image.as_chunks().0[at]) }));
+        self.state = Some(std::array::from_fn(|at| {
+            if is_hollow {
+                0
+            } else {
+                u64::from_le_bytes(image.as_chunks().0[at])
+            }
+        }));
         Ok(())
     }
 }

@@ -1,9 +1,11 @@
-//! Adds snapshots and quotas to the exact and the concurrent workload. The nodes take snapshots, sweep and count with the
-//! product's own code.
+//! Adds snapshots and quotas to the exact and the concurrent workload. The nodes take snapshots,
+//! sweep and count with the product's own code.
 //!
 //! - Beside the exact workload, each snapshot must equal the oracle of its snapshot point.
-//! - Beside the concurrent one, it must have each register as it was during the command, and never change. A user fills a quota.
-//! - After the last deletion only the live tree may use blocks, and the accounts must equal the sums over its inodes.
+//! - Beside the concurrent one, it must have each register as it was during the command, and never
+//!   change. A user fills a quota.
+//! - After the last deletion only the live tree may use blocks, and the accounts must equal the
+//!   sums over its inodes.
 
 use super::concurrent::{self, Shared};
 use super::exact;
@@ -43,9 +45,21 @@ const LIMIT: u64 = 150;
 /// If a check fails. The message describes the problem.
 pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Result<(), String> {
     let node = world.node(0).ok_or("n1 is down")?;
-    for (subject, blocks) in [(Subject::Root, 1 << 30), (Subject::User(Some(FILLER)), LIMIT)] {
-        let order = QuotaOrder::Set { subject, bytes: NewLimit::Of(blocks * BLOCK_SIZE as u64), files: NewLimit::Same };
-        within("a quota", node.order_quotas(FS_NAME, order, &tokio::sync::mpsc::channel(1).0)).await?.map_err(|e| e.message)?;
+    for (subject, blocks) in [
+        (Subject::Root, 1 << 30),
+        (Subject::User(Some(FILLER)), LIMIT),
+    ] {
+        let order = QuotaOrder::Set {
+            subject,
+            bytes: NewLimit::Of(blocks * BLOCK_SIZE as u64),
+            files: NewLimit::Same,
+        };
+        within(
+            "a quota",
+            node.order_quotas(FS_NAME, order, &tokio::sync::mpsc::channel(1).0),
+        )
+        .await?
+        .map_err(|e| e.message)?;
     }
     drop(node);
     if seed.is_multiple_of(2) {
@@ -56,28 +70,51 @@ pub async fn run(world: &mut World, seed: u64, steps: usize, faults: bool) -> Re
             within("the last read of a snapshot", picture.check(&fs)).await??;
         }
     } else {
-        exact::run(world, seed, steps, faults, Some(Album { is_strict: !faults, ..Album::default() })).await?;
+        exact::run(
+            world,
+            seed,
+            steps,
+            faults,
+            Some(Album {
+                is_strict: !faults,
+                ..Album::default()
+            }),
+        )
+        .await?;
     }
     within("the last deletion", delete_all(world)).await??;
     within("the last check of the space", check_space(world, faults)).await?
 }
 
 pub(super) async fn within<T>(what: &str, work: impl Future<Output = T>) -> Result<T, String> {
-    timeout(PATIENCE, work).await.map_err(|_| format!("no progress: {what} does not finish"))
+    timeout(PATIENCE, work)
+        .await
+        .map_err(|_| format!("no progress: {what} does not finish"))
 }
 
 /// Opens a snapshot without any cached blocks.
 pub(super) async fn open(fs: &FileSystem, snapshot: &Snapshot) -> fs::Result<FileSystem> {
-    FileSystem::mount(Arc::new(Frozen::new(Arc::new(AsOf::new(fs.shared_disk(), snapshot)))), Arc::new(Time::default)).await
+    FileSystem::mount(
+        Arc::new(Frozen::new(Arc::new(AsOf::new(fs.shared_disk(), snapshot)))),
+        Arc::new(Time::default),
+    )
+    .await
 }
 
 pub(super) async fn take(node: Arc<Node>, number: u64) -> Result<Snapshot, String> {
-    node.take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None, None).await.map_err(|e| e.message)
+    node.take_snapshot(FS_NAME, format!("s{number}"), Origin::Manual, None, None)
+        .await
+        .map_err(|e| e.message)
 }
 
-pub(super) async fn delete(node: &Node, numbers: impl IntoIterator<Item = SnapshotPoint>) -> Result<(), String> {
+pub(super) async fn delete(
+    node: &Node,
+    numbers: impl IntoIterator<Item = SnapshotPoint>,
+) -> Result<(), String> {
     let (id, _) = node.filesystem(FS_NAME).await.map_err(|e| e.message)?;
-    node.delete_snapshots(id, numbers.into_iter().collect()).await.map_err(|e| e.message)
+    node.delete_snapshots(id, numbers.into_iter().collect())
+        .await
+        .map_err(|e| e.message)
 }
 
 /// The snapshots of the exact workload, each with the oracle of its snapshot point.
@@ -99,11 +136,18 @@ impl Album {
         oracle: &Oracle,
         comparer: &Comparer,
     ) -> Result<(), String> {
-        let (node, which) = (world.node(on).ok_or("the node is down")?, world.rng.below(self.all.len().max(1) as u64) as usize);
+        let (node, which) = (
+            world.node(on).ok_or("the node is down")?,
+            world.rng.below(self.all.len().max(1) as u64) as usize,
+        );
         let done = match world.rng.below(16) {
             0 | 1 if self.all.len() > KEPT => {
                 world.cover("snapshot deleted");
-                within("a deletion", delete(&node, [self.all.remove(which).0.number])).await?
+                within(
+                    "a deletion",
+                    delete(&node, [self.all.remove(which).0.number]),
+                )
+                .await?
             }
             0 | 1 => {
                 let taken = within("a snapshot", take(node, world.rng.next_u64())).await?;
@@ -131,18 +175,29 @@ impl Album {
     }
 
     fn excuse(&self, world: &mut World, done: Result<(), String>) -> Result<(), String> {
-        done.inspect_err(|_| world.cover("snapshot refused")).or_else(|why| if self.is_strict { Err(why) } else { Ok(()) })
+        done.inspect_err(|_| world.cover("snapshot refused"))
+            .or_else(|why| if self.is_strict { Err(why) } else { Ok(()) })
     }
 
     async fn check(&self, world: &mut World, on: usize, which: usize) -> Result<(), String> {
-        let (fs, (snapshot, mut oracle, mut comparer)) = (world.fs(on).ok_or("the node is down")?, self.all[which].clone());
+        let (fs, (snapshot, mut oracle, mut comparer)) = (
+            world.fs(on).ok_or("the node is down")?,
+            self.all[which].clone(),
+        );
         world.cover("snapshot read");
         let compared = async {
-            let mut driver =
-                NodeDriver::new(vec![Some(open(&fs, &snapshot).await.map_err(|e| e.to_string())?.into())]).below(self.top);
+            let mut driver = NodeDriver::new(vec![Some(
+                open(&fs, &snapshot)
+                    .await
+                    .map_err(|e| e.to_string())?
+                    .into(),
+            )])
+            .below(self.top);
             compare_trees(&mut driver, 0, &mut oracle, &mut comparer).await
         };
-        within("a read of a snapshot", compared).await?.map_err(|e| format!("snapshot {:?} on n{}: {e}", snapshot.number, on + 1))
+        within("a read of a snapshot", compared)
+            .await?
+            .map_err(|e| format!("snapshot {:?} on n{}: {e}", snapshot.number, on + 1))
     }
 
     pub(super) async fn check_all(&self, world: &mut World) -> Result<(), String> {
@@ -160,16 +215,30 @@ type Files = BTreeMap<String, Vec<u8>>;
 struct Picture(Snapshot, Files);
 
 async fn files_of(view: &FileSystem) -> fs::Result<Files> {
-    let (mut files, mut pending) = (Files::new(), vec![(String::new(), view.root(), FileKind::Directory)]);
+    let (mut files, mut pending) = (
+        Files::new(),
+        vec![(String::new(), view.root(), FileKind::Directory)],
+    );
     while let Some((path, ino, kind)) = pending.pop() {
         if kind == FileKind::Directory {
             let mut note = |entry: DirEntry| {
-                pending.push((format!("{path}/{}", String::from_utf8_lossy(&entry.name)), entry.ino, entry.kind));
+                pending.push((
+                    format!("{path}/{}", String::from_utf8_lossy(&entry.name)),
+                    entry.ino,
+                    entry.kind,
+                ));
                 true
             };
-            view.read_directory_unnoticed(ino, 2, &mut note, Detail::Names).await?;
+            view.read_directory_unnoticed(ino, 2, &mut note, Detail::Names)
+                .await?;
         } else {
-            files.insert(path, view.read_unnoticed(ino, 0, u32::MAX).await?.contiguous().into());
+            files.insert(
+                path,
+                view.read_unnoticed(ino, 0, u32::MAX)
+                    .await?
+                    .contiguous()
+                    .into(),
+            );
         }
     }
     Ok(files)
@@ -180,15 +249,27 @@ async fn read(fs: &FileSystem, snapshot: &Snapshot) -> Result<Option<Files>, Str
     match async { files_of(&open(fs, snapshot).await?).await }.await {
         Err(FsError::Disk(DiskError::Lost | DiskError::Shutdown)) => Ok(None),
         _ if !fs.disk().snapshots().all.contains(snapshot) => Ok(None),
-        files => files.map(Some).map_err(|e| format!("snapshot {:?}: {e}", snapshot.number)),
+        files => files
+            .map(Some)
+            .map_err(|e| format!("snapshot {:?}: {e}", snapshot.number)),
     }
 }
 
 impl Picture {
     async fn check(&self, fs: &FileSystem) -> Result<(), String> {
-        let Some(files) = read(fs, &self.0).await? else { return Ok(()) };
-        let changed = files.keys().chain(self.1.keys()).find(|path| files.get(*path) != self.1.get(*path));
-        changed.map_or(Ok(()), |path| Err(format!("{path} has changed in snapshot {:?}", self.0.number)))
+        let Some(files) = read(fs, &self.0).await? else {
+            return Ok(());
+        };
+        let changed = files
+            .keys()
+            .chain(self.1.keys())
+            .find(|path| files.get(*path) != self.1.get(*path));
+        changed.map_or(Ok(()), |path| {
+            Err(format!(
+                "{path} has changed in snapshot {:?}",
+                self.0.number
+            ))
+        })
     }
 }
 
@@ -216,15 +297,26 @@ impl Gallery {
         let visitor = async move {
             loop {
                 sleep(Duration::from_millis(rng.below(4000))).await;
-                self.visit(&shared, &node, &fs, &mut rng).await.unwrap_or_else(|what| shared.fail(what));
+                self.visit(&shared, &node, &fs, &mut rng)
+                    .await
+                    .unwrap_or_else(|what| shared.fail(what));
             }
         };
         [tokio::spawn(filler), tokio::spawn(visitor)]
     }
 
-    async fn visit(&self, shared: &Shared, node: &Arc<Node>, fs: &FileSystem, rng: &mut Rng) -> Result<(), String> {
+    async fn visit(
+        &self,
+        shared: &Shared,
+        node: &Arc<Node>,
+        fs: &FileSystem,
+        rng: &mut Rng,
+    ) -> Result<(), String> {
         let known = Vec::from_iter(self.0.lock().values().cloned());
-        let Some(picture) = rng.pick(&known).filter(|_| known.len() > KEPT || rng.percent(50)) else {
+        let Some(picture) = rng
+            .pick(&known)
+            .filter(|_| known.len() > KEPT || rng.percent(50))
+        else {
             return self.add(shared, node, fs, rng).await;
         };
         picture.check(fs).await?;
@@ -236,33 +328,73 @@ impl Gallery {
         Ok(())
     }
 
-    async fn add(&self, shared: &Shared, node: &Arc<Node>, fs: &FileSystem, rng: &mut Rng) -> Result<(), String> {
-        let registers = || Vec::from_iter(shared.registers.iter().map(|register| register.lock().clone()));
+    async fn add(
+        &self,
+        shared: &Shared,
+        node: &Arc<Node>,
+        fs: &FileSystem,
+        rng: &mut Rng,
+    ) -> Result<(), String> {
+        let registers = || {
+            Vec::from_iter(
+                shared
+                    .registers
+                    .iter()
+                    .map(|register| register.lock().clone()),
+            )
+        };
         let before = registers();
-        let Ok(snapshot) = take(node.clone(), rng.next_u64()).await.inspect_err(|_| shared.count("snapshot refused")) else {
+        let Ok(snapshot) = take(node.clone(), rng.next_u64())
+            .await
+            .inspect_err(|_| shared.count("snapshot refused"))
+        else {
             return Ok(());
         };
         let after = registers();
-        let Some(files) = read(fs, &snapshot).await? else { return Ok(()) };
+        let Some(files) = read(fs, &snapshot).await? else {
+            return Ok(());
+        };
         for (which, (mut before, mut after)) in before.into_iter().zip(after).enumerate() {
             if before.losses != after.losses {
                 before.lose();
             }
-            let bytes =
-                files.get(&format!("/{}", concurrent::path(which))).ok_or(format!("a snapshot lacks register {which}"))?;
-            after.judge(before.before(), bytes, true).map_err(|what| format!("snapshot {:?}: {what}", snapshot.number))?;
+            let bytes = files
+                .get(&format!("/{}", concurrent::path(which)))
+                .ok_or(format!("a snapshot lacks register {which}"))?;
+            after
+                .judge(before.before(), bytes, true)
+                .map_err(|what| format!("snapshot {:?}: {what}", snapshot.number))?;
         }
         shared.count("snapshot taken");
-        self.0.lock().insert(snapshot.number, Picture(snapshot, files).into());
+        self.0
+            .lock()
+            .insert(snapshot.number, Picture(snapshot, files).into());
         Ok(())
     }
 }
 
-/// Makes a file of the user with the quota. Its tree stays within its inode, so a crash cannot leave its count too low.
+/// Makes a file of the user with the quota. Its tree stays within its inode, so a crash cannot
+/// leave its count too low.
 async fn fill(fs: &FileSystem, blocks: u64, rng: &mut Rng) -> fs::Result<()> {
-    let (caller, name) = (Caller { uid: FILLER, ..Caller::default() }, format!("filler-{}", rng.next_u64()));
-    let ino = fs.make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644).await?.ino;
-    fs.write(ino, At::Offset(0), Payload::new(0, &vec![1; blocks as usize * BLOCK_SIZE]), false).await.map(drop)
+    let (caller, name) = (
+        Caller {
+            uid: FILLER,
+            ..Caller::default()
+        },
+        format!("filler-{}", rng.next_u64()),
+    );
+    let ino = fs
+        .make(&caller, fs.root(), name.as_bytes(), NewNode::File, 0o644)
+        .await?
+        .ino;
+    fs.write(
+        ino,
+        At::Offset(0),
+        Payload::new(0, &vec![1; blocks as usize * BLOCK_SIZE]),
+        false,
+    )
+    .await
+    .map(drop)
 }
 
 /// Deletes all snapshots, and waits until the upkeep has swept and counted.
@@ -271,9 +403,15 @@ async fn delete_all(world: &World) -> Result<(), String> {
     loop {
         // The snapshot point of a program that has ended may still be under way.
         sleep(Duration::from_secs(20)).await;
-        let (slots, config, snapshots) =
-            (fs.open_slots().await.map_err(|e| e.to_string())?, node.config(), fs.disk().snapshots());
-        if snapshots.all.is_empty() && snapshots.unswept.is_none() && !slots.into_iter().any(|slot| config.has_ended(slot)) {
+        let (slots, config, snapshots) = (
+            fs.open_slots().await.map_err(|e| e.to_string())?,
+            node.config(),
+            fs.disk().snapshots(),
+        );
+        if snapshots.all.is_empty()
+            && snapshots.unswept.is_none()
+            && !slots.into_iter().any(|slot| config.has_ended(slot))
+        {
             return Ok(());
         }
         delete(&node, snapshots.shown().map(|snapshot| snapshot.number)).await?;
@@ -288,45 +426,88 @@ async fn used_blocks(world: &World, fs: &FileSystem) -> fs::Result<Vec<(BlockNo,
     }
     for (mirror, blocks) in fs.disk().mirrors() {
         for first in (0..blocks).step_by(REGION_BLOCKS as usize) {
-            let tags = fs.disk().tags(BlockNo::new(mirror, first), REGION_BLOCKS.min(blocks - first)).await?;
-            used.extend((first..).map(|index| BlockNo::new(mirror, index)).zip(tags).filter(|(_, tag)| tag.kind != Kind::Free));
+            let tags = fs
+                .disk()
+                .tags(
+                    BlockNo::new(mirror, first),
+                    REGION_BLOCKS.min(blocks - first),
+                )
+                .await?;
+            used.extend(
+                (first..)
+                    .map(|index| BlockNo::new(mirror, index))
+                    .zip(tags)
+                    .filter(|(_, tag)| tag.kind != Kind::Free),
+            );
         }
     }
     Ok(used)
 }
 
 async fn check_space(world: &mut World, faults: bool) -> Result<(), String> {
-    let (fs, text) = (world.fs(0).ok_or("n1 is down")?, |error: FsError| format!("at the end: {error}"));
+    let (fs, text) = (world.fs(0).ok_or("n1 is down")?, |error: FsError| {
+        format!("at the end: {error}")
+    });
     // A crash can leak the other kinds.
-    let is_left = |kind| kind == Kind::Removed || !faults && matches!(kind, Kind::History | Kind::Kept);
-    if let Some(left) = used_blocks(world, &fs).await.map_err(text)?.into_iter().find(|(_, tag)| is_left(tag.kind)) {
+    let is_left =
+        |kind| kind == Kind::Removed || !faults && matches!(kind, Kind::History | Kind::Kept);
+    if let Some(left) = used_blocks(world, &fs)
+        .await
+        .map_err(text)?
+        .into_iter()
+        .find(|(_, tag)| is_left(tag.kind))
+    {
         return Err(format!("the sweep has left {left:?}"));
     }
-    fs.collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true).await.map_err(text)?;
+    fs.collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true)
+        .await
+        .map_err(text)?;
     let refusal = loop {
         if let Err(error) = fill(&fs, 8, &mut world.rng).await {
             break error;
         }
     };
     fs.recall_shares().await.map_err(text)?;
-    let (used, quota_file) = (used_blocks(world, &fs).await.map_err(text)?, fs.disk().snapshots().quota_file);
+    let (used, quota_file) = (
+        used_blocks(world, &fs).await.map_err(text)?,
+        fs.disk().snapshots().quota_file,
+    );
     let mut sums = BTreeMap::<Who, (i64, i64)>::new();
-    for (block, _) in used.iter().filter(|(block, tag)| tag.kind == Kind::Inode && Some(block.pack()) != quota_file) {
-        let stored = fs.disk().stored(&[*block]).await.map_err(|e| text(e.into()))?;
+    for (block, _) in used
+        .iter()
+        .filter(|(block, tag)| tag.kind == Kind::Inode && Some(block.pack()) != quota_file)
+    {
+        let stored = fs
+            .disk()
+            .stored(&[*block])
+            .await
+            .map_err(|e| text(e.into()))?;
         let found = Inode::decode(&stored[0].data, Ino(block.pack())).map_err(text)?;
         for who in [Who::Project(0), Who::User(found.uid), Who::Group(found.gid)] {
             let (blocks, files) = sums.entry(who).or_default();
             (*blocks, *files) = (*blocks + 1 + found.blocks as i64, *files + 1);
         }
     }
-    let accounts = fs.accounts().await.map_err(text)?.into_iter().map(|(who, own)| (who, (own.used.blocks, own.used.files)));
+    let accounts = fs
+        .accounts()
+        .await
+        .map_err(text)?
+        .into_iter()
+        .map(|(who, own)| (who, (own.used.blocks, own.used.files)));
     let accounts = BTreeMap::from_iter(accounts.filter(|(_, used)| *used != (0, 0)));
-    let held = used.iter().filter(|(_, tag)| tag.kind != Kind::Super && Some(tag.owner) != quota_file).count() as i64;
+    let held = used
+        .iter()
+        .filter(|(_, tag)| tag.kind != Kind::Super && Some(tag.owner) != quota_file)
+        .count() as i64;
     if accounts != sums || held != sums[&Who::Project(0)].0 {
-        return Err(format!("{held} blocks are in use, the inodes have {sums:?}, and the accounts say {accounts:?}"));
+        return Err(format!(
+            "{held} blocks are in use, the inodes have {sums:?}, and the accounts say {accounts:?}"
+        ));
     }
     match (refusal, sums.get(&Who::User(FILLER))) {
         (FsError::OverQuota, Some((blocks, _))) if *blocks == LIMIT as i64 => Ok(()),
-        (refusal, used) => Err(format!("a user with a limit of {LIMIT} blocks has {used:?}, and gets: {refusal}")),
+        (refusal, used) => Err(format!(
+            "a user with a limit of {LIMIT} blocks has {used:?}, and gets: {refusal}"
+        )),
     }
 }

@@ -18,7 +18,9 @@ use std::time::Duration;
 
 /// The disk below a node's file system.
 pub(super) fn disk_of(node: &Node) -> Option<PulsarDisk> {
-    node.config().fs_named(FS_NAME).map(|(id, _)| node.sld().disk(id))
+    node.config()
+        .fs_named(FS_NAME)
+        .map(|(id, _)| node.sld().disk(id))
 }
 
 /// A running node. It dies when this is dropped.
@@ -39,13 +41,15 @@ impl Drop for Stack {
 /// The parts of a simulated node.
 pub(super) struct StackOptions {
     pub cluster: Arc<ClusterNode>,
-    /// The newest configuration of any node. The machine's settings name the disks that it has, or that no node has yet.
+    /// The newest configuration of any node. The machine's settings name the disks that it has, or
+    /// that no node has yet.
     pub newest: Arc<Config>,
     pub bay: Arc<Bay>,
     pub host: Arc<SimHost>,
     pub planted: Option<Planted>,
     pub taps: Arc<Mutex<Taps>>,
-    /// Whether the node has the daemon's default settings. Otherwise its caches are small, so that they overflow.
+    /// Whether the node has the daemon's default settings. Otherwise its caches are small, so that
+    /// they overflow.
     pub has_defaults: bool,
     pub slowdown: u32,
     pub saved_locks: sld::SavedLocks,
@@ -57,20 +61,55 @@ impl Stack {
     /// # Errors
     /// If it does not start.
     pub(super) async fn start(options: StackOptions) -> Result<Stack, String> {
-        let StackOptions { cluster, newest, bay, host, planted, taps, has_defaults, slowdown, saved_locks } = options;
+        let StackOptions {
+            cluster,
+            newest,
+            bay,
+            host,
+            planted,
+            taps,
+            has_defaults,
+            slowdown,
+            saved_locks,
+        } = options;
         let (is_alive, mut devices) = (Arc::new(AtomicBool::new(true)), Vec::new());
-        for device in bay.all().into_iter().filter(|device| !newest.retired.contains(&device.uuid)) {
-            if device.id(&newest).is_none_or(|id| newest.node_of(id) == Some(cluster.local())) {
+        for device in bay
+            .all()
+            .into_iter()
+            .filter(|device| !newest.retired.contains(&device.uuid))
+        {
+            if device
+                .id(&newest)
+                .is_none_or(|id| newest.node_of(id) == Some(cluster.local()))
+            {
                 devices.push(device.open(&is_alive).await?);
             }
         }
         let (weak, name) = (Arc::downgrade(&cluster), cluster.local().to_string());
-        let small = sld::Options { cache_bytes: 1 << 20, dirty_bytes: 512 << 10, tokens: 500, ..sld::Options::default() };
-        let sizes = if has_defaults { node::cache_of(512 << 20) } else { small };
+        let small = sld::Options {
+            cache_bytes: 1 << 20,
+            dirty_bytes: 512 << 10,
+            tokens: 500,
+            ..sld::Options::default()
+        };
+        let sizes = if has_defaults {
+            node::cache_of(512 << 20)
+        } else {
+            small
+        };
         let parts = Parts {
-            between: Box::new(Tap { me: cluster.local(), view: cluster.view(), planted, taps }),
+            between: Box::new(Tap {
+                me: cluster.local(),
+                view: cluster.view(),
+                planted,
+                taps,
+            }),
             cluster: planted::cluster(planted, cluster),
-            deciders: Arc::new(move || weak.upgrade().map(|cluster| (cluster.leader(), cluster.quorums())).unwrap_or_default()),
+            deciders: Arc::new(move || {
+                weak.upgrade()
+                    .map(|cluster| (cluster.leader(), cluster.quorums()))
+                    .unwrap_or_default()
+            }),
             host,
             devices,
             mirror_options: bay::options(),
@@ -83,11 +122,19 @@ impl Stack {
             inherited: (saved_locks, Vec::new()),
         };
         let node = Node::start(parts).await.map_err(|e| e.message)?;
-        node.keep_losses(&name, Vec::new(), Box::pin(async {})).await;
+        node.keep_losses(&name, Vec::new(), Box::pin(async {}))
+            .await;
         // The other workloads run a collector of their own, much more often.
-        node.keep_up(Upkeep { scrub_days: 30, collect_after: Duration::from_secs(if has_defaults { 20 } else { 0 }) });
+        node.keep_up(Upkeep {
+            scrub_days: 30,
+            collect_after: Duration::from_secs(if has_defaults { 20 } else { 0 }),
+        });
         node.spawn(bay::administer(node.clone(), bay, is_alive.clone()));
-        Ok(Stack { node, fs: None, is_alive })
+        Ok(Stack {
+            node,
+            fs: None,
+            is_alive,
+        })
     }
 
     /// Mounts the file system, unless it is mounted already.
@@ -97,7 +144,12 @@ impl Stack {
     pub async fn mount(&mut self) -> Result<(), String> {
         if self.fs.is_none() {
             let opened = tokio::time::timeout(PATIENCE, self.node.filesystem(FS_NAME)).await;
-            self.fs = Some(opened.map_err(|_| "mounting does not finish")?.map_err(|e| e.message)?.1);
+            self.fs = Some(
+                opened
+                    .map_err(|_| "mounting does not finish")?
+                    .map_err(|e| e.message)?
+                    .1,
+            );
         }
         Ok(())
     }
@@ -121,9 +173,13 @@ impl Stack {
         self.fs.clone()
     }
 
-    /// Whether programs get tokens. They get none without a lease, and none before the node's return has ended.
+    /// Whether programs get tokens. They get none without a lease, and none before the node's
+    /// return has ended.
     pub(super) fn serves(&self) -> bool {
-        self.fs.as_ref().and_then(|_| disk_of(&self.node)).is_none_or(|disk| disk.try_acquire(&[]).is_some())
+        self.fs
+            .as_ref()
+            .and_then(|_| disk_of(&self.node))
+            .is_none_or(|disk| disk.try_acquire(&[]).is_some())
     }
 
     /// The mirror layer.
@@ -139,8 +195,14 @@ impl Stack {
             .fs
             .as_ref()
             .and_then(|_| disk_of(&self.node))
-            .map_or_else(|| "not mounted".into(), |disk| format!("{:?}", disk.status()));
+            .map_or_else(
+                || "not mounted".into(),
+                |disk| format!("{:?}", disk.status()),
+            );
         tracing::debug!("tokens: {}", self.node.sld().dump());
-        format!("groups waiting {}, {disk}", self.node.mirror().status().groups_waiting)
+        format!(
+            "groups waiting {}, {disk}",
+            self.node.mirror().status().groups_waiting
+        )
     }
 }

@@ -1,8 +1,9 @@
-//! A store of `pulsar kv` on simulated nodes, with clients on each, under the faults of `resource_groups` and failures of all
-//! power.
+//! A store of `pulsar kv` on simulated nodes, with clients on each, under the faults of
+//! `resource_groups` and failures of all power.
 //!
 //! The run checks:
-//! - One order explains all replies. So no acknowledged write is lost, none counts twice, and no read is old.
+//! - One order explains all replies. So no acknowledged write is lost, none counts twice, and no
+//!   read is old.
 //! - Large values survive the compactions that they cause.
 //! - After one node has failed for good, a client of another node only waits.
 
@@ -33,10 +34,20 @@ struct Load {
 
 /// Connects to the store on a node. `None` if the node does not listen yet.
 fn connect(node: &node::Node, services: &Arc<Services>) -> Option<Client<DuplexStream>> {
-    let (listen_address, services, (near, far)) =
-        (services.listen_addresses().pop()?, services.clone(), tokio::io::duplex(64 << 10));
+    let (listen_address, services, (near, far)) = (
+        services.listen_addresses().pop()?,
+        services.clone(),
+        tokio::io::duplex(64 << 10),
+    );
     node.spawn(async move {
-        services.serve_store(&listen_address, &mut Default::default(), tokio::io::split(far), std::future::pending()).await;
+        services
+            .serve_store(
+                &listen_address,
+                &mut Default::default(),
+                tokio::io::split(far),
+                std::future::pending(),
+            )
+            .await;
     });
     Some(Client::new(near))
 }
@@ -46,9 +57,14 @@ async fn client(node: Arc<node::Node>, services: Arc<Services>, load: Arc<Load>,
     while !load.is_over.load(Ordering::Relaxed) {
         let longest = if rng.percent(80) { 20 } else { 1500 };
         sleep(Duration::from_millis(rng.below(longest))).await;
-        let Some(mut client) = connection.take().or_else(|| connect(&node, &services)) else { continue };
-        let is_open =
-            if rng.percent(8) { load.write_bulk(&mut client).await } else { load.history.call(&mut client, &mut rng).await };
+        let Some(mut client) = connection.take().or_else(|| connect(&node, &services)) else {
+            continue;
+        };
+        let is_open = if rng.percent(8) {
+            load.write_bulk(&mut client).await
+        } else {
+            load.history.call(&mut client, &mut rng).await
+        };
         connection = is_open.then_some(client);
     }
 }
@@ -57,10 +73,19 @@ impl Load {
     /// Writes a large value, and counts the writes in the same transaction.
     async fn write_bulk(&self, client: &mut Client<DuplexStream>) -> bool {
         self.bulk_begun.fetch_add(1, Ordering::Relaxed);
-        let Some(reply) = client.ask(&format!("multi;set {{b}} {};incr {{b}}n;exec", "x".repeat(BULK_BYTES))).await else {
+        let Some(reply) = client
+            .ask(&format!(
+                "multi;set {{b}} {};incr {{b}}n;exec",
+                "x".repeat(BULK_BYTES)
+            ))
+            .await
+        else {
             return false;
         };
-        if let Some(count) = reply.strip_prefix("OK ").and_then(|count| count.parse::<u64>().ok()) {
+        if let Some(count) = reply
+            .strip_prefix("OK ")
+            .and_then(|count| count.parse::<u64>().ok())
+        {
             self.bulk_counted.fetch_max(count, Ordering::Relaxed);
         }
         true
@@ -79,14 +104,30 @@ pub async fn run(world: &mut World, steps: usize, has_faults: bool) -> Result<()
     result.map_err(|what| format!("{what}\n{}", run.world.dump()))
 }
 
-async fn all(run: &mut Run<'_>, load: &Arc<Load>, steps: usize, has_faults: bool) -> Result<(), String> {
+async fn all(
+    run: &mut Run<'_>,
+    load: &Arc<Load>,
+    steps: usize,
+    has_faults: bool,
+) -> Result<(), String> {
     let (mut rng, shared) = (run.world.rng.fork(), load.clone());
     let partitions = 1 + rng.below(2);
     run.on_attach = Box::new(move |node, services| {
-        (0..2).for_each(|_| node.spawn(client(node.clone(), services.clone(), shared.clone(), rng.fork())));
+        (0..2).for_each(|_| {
+            node.spawn(client(
+                node.clone(),
+                services.clone(),
+                shared.clone(),
+                rng.fork(),
+            ))
+        });
     });
     run.attach_all();
-    run.order(0, apply_all(&format!("[kv.s]\nlisten = 6379\npartitions = {partitions}"))).await?;
+    run.order(
+        0,
+        apply_all(&format!("[kv.s]\nlisten = 6379\npartitions = {partitions}")),
+    )
+    .await?;
     run.disturb(steps, has_faults, Run::toggle_standby).await?;
     run.heal().await?;
     until_running(run, 0, RETURN_MAX).await?;
@@ -96,10 +137,16 @@ async fn all(run: &mut Run<'_>, load: &Arc<Load>, steps: usize, has_faults: bool
         run.heal().await?;
     }
     let owner = until_running(run, 0, RETURN_MAX).await?;
-    run.world.until("all copies are in sync", World::in_sync).await?;
+    run.world
+        .until("all copies are in sync", World::in_sync)
+        .await?;
     let other = (owner + 1) % run.world.len();
     until_running(run, other, FAIL_OVER_MAX).await?;
-    let (node, services) = run.world.node(other).zip(run.services[other].clone()).ok_or("a node is down")?;
+    let (node, services) = run
+        .world
+        .node(other)
+        .zip(run.services[other].clone())
+        .ok_or("a node is down")?;
     sleep(Duration::from_secs(1)).await;
     let mut client = connect(&node, &services).ok_or("a node does not listen")?;
     if run.world.len() >= 3 {
@@ -112,9 +159,18 @@ async fn all(run: &mut Run<'_>, load: &Arc<Load>, steps: usize, has_faults: bool
         .flatten()
         .ok_or("a client has lost its store")?;
     let most = load.bulk_begun.load(Ordering::Relaxed);
-    let is_right = |count: u64| reply == if count == 0 { "0 nil".into() } else { format!("{BULK_BYTES} {count}") };
+    let is_right = |count: u64| {
+        reply
+            == if count == 0 {
+                "0 nil".into()
+            } else {
+                format!("{BULK_BYTES} {count}")
+            }
+    };
     if !(least..=most).any(is_right) {
-        return Err(format!("the large value and its count are {reply}, after {least} to {most} writes"));
+        return Err(format!(
+            "the large value and its count are {reply}, after {least} to {most} writes"
+        ));
     }
     timeout(RETURN_MAX, load.history.read_all(&mut client))
         .await
@@ -126,11 +182,17 @@ async fn all(run: &mut Run<'_>, load: &Arc<Load>, steps: usize, has_faults: bool
 
 /// Waits until a node sees the store run. Returns the owner of its first partition.
 async fn until_running(run: &Run<'_>, node: usize, limit: Duration) -> Result<usize, String> {
-    let (services, mut said) = (run.services[node].clone().ok_or("a node is down")?, Vec::new());
+    let (services, mut said) = (
+        run.services[node].clone().ok_or("a node is down")?,
+        Vec::new(),
+    );
     let running = async {
         loop {
             said = services.overview().await.services;
-            let owner = said.iter().find(|store| store.state == ServiceState::Running).and_then(|store| store.node.as_ref());
+            let owner = said
+                .iter()
+                .find(|store| store.state == ServiceState::Running)
+                .and_then(|store| store.node.as_ref());
             match owner.and_then(|name| name[1..].parse::<usize>().ok()) {
                 Some(number) => return number - 1,
                 None => sleep(Duration::from_millis(300)).await,

@@ -1,4 +1,5 @@
-//! Tests of large files: the bytes on each link, their places on the disks, and the early data of nodes that share one.
+//! Tests of large files: the bytes on each link, their places on the disks, and the early data of
+//! nodes that share one.
 
 use super::in_virtual_time;
 use super::world::{World, WorldOptions};
@@ -16,19 +17,42 @@ const MIB: u64 = 1 << 20;
 /// Runs a test on a new pooled file system, with the disks of `pulsar dev`.
 fn with_cluster(nodes: usize, test: impl AsyncFnOnce(&mut World) -> fs::Result<()>) {
     let ran = in_virtual_time(async {
-        let options =
-            WorldOptions { pooled: true, regions: None, has_defaults: true, disk_blocks: 2 << 20, ..WorldOptions::new(1, nodes) };
-        test(&mut World::new(&options).await?).await.map_err(|error| error.to_string())
+        let options = WorldOptions {
+            pooled: true,
+            regions: None,
+            has_defaults: true,
+            disk_blocks: 2 << 20,
+            ..WorldOptions::new(1, nodes)
+        };
+        test(&mut World::new(&options).await?)
+            .await
+            .map_err(|error| error.to_string())
     });
     ran.expect("a run");
 }
 
 async fn make(fs: &FileSystem, name: impl ToString) -> fs::Result<Ino> {
-    Ok(fs.make(&Caller::default(), fs.root(), name.to_string().as_bytes(), NewNode::File, 0o644).await?.ino)
+    Ok(fs
+        .make(
+            &Caller::default(),
+            fs.root(),
+            name.to_string().as_bytes(),
+            NewNode::File,
+            0o644,
+        )
+        .await?
+        .ino)
 }
 
 async fn write(fs: &FileSystem, file: Ino, mib: u64, byte: u8) -> fs::Result<()> {
-    fs.write(file, At::Offset(mib * MIB), Payload::new(0, &vec![byte; MIB as usize]), false).await.map(drop)
+    fs.write(
+        file,
+        At::Offset(mib * MIB),
+        Payload::new(0, &vec![byte; MIB as usize]),
+        false,
+    )
+    .await
+    .map(drop)
 }
 
 /// Each writer fills a new file. Returns the files, and the MiB that each node has received.
@@ -44,8 +68,17 @@ async fn stream(world: &World, writers: usize, mibs: u64) -> fs::Result<(Vec<Ino
             fs.fsync(file, false).await.map(|()| file)
         });
     }
-    let files = tasks.join_all().await.into_iter().collect::<fs::Result<_>>()?;
-    Ok((files, (0..world.len()).map(|node| world.net.received_by(world.id(node)) / MIB).collect()))
+    let files = tasks
+        .join_all()
+        .await
+        .into_iter()
+        .collect::<fs::Result<_>>()?;
+    Ok((
+        files,
+        (0..world.len())
+            .map(|node| world.net.received_by(world.id(node)) / MIB)
+            .collect(),
+    ))
 }
 
 /// For each mirror with data of a file, the blocks of the file in the order of the disk.
@@ -54,8 +87,15 @@ async fn places(fs: &FileSystem, file: Ino) -> fs::Result<Vec<Vec<u64>>> {
     for (mirror, blocks) in fs.disk().mirrors() {
         let mut offsets = Vec::new();
         for first in (0..blocks).step_by(REGION_BLOCKS as usize) {
-            let tags = fs.disk().tags(BlockNo::new(mirror, first), REGION_BLOCKS).await?;
-            offsets.extend(tags.iter().filter(|tag| (tag.kind, tag.owner) == (Kind::Data, file.0)).map(|tag| tag.offset));
+            let tags = fs
+                .disk()
+                .tags(BlockNo::new(mirror, first), REGION_BLOCKS)
+                .await?;
+            offsets.extend(
+                tags.iter()
+                    .filter(|tag| (tag.kind, tag.owner) == (Kind::Data, file.0))
+                    .map(|tag| tag.offset),
+            );
         }
         all.extend((!offsets.is_empty()).then_some(offsets));
     }
@@ -71,9 +111,18 @@ fn three_streams_load_all_links_alike() {
         let fs = world.fs(0).expect("a node");
         for file in files {
             let places = places(&fs, file).await?;
-            let fragments = places.iter().flat_map(|offsets| offsets.chunk_by(|a, b| a + 1 == *b));
-            assert!(fragments.map(<[u64]>::len).all(|len| len * BLOCK_SIZE >= 4 * MIB as usize));
-            assert!(places.len() == 2 && places.iter().all(|offsets| offsets.is_sorted()), "each disk has the file in order");
+            let fragments = places
+                .iter()
+                .flat_map(|offsets| offsets.chunk_by(|a, b| a + 1 == *b));
+            assert!(
+                fragments
+                    .map(<[u64]>::len)
+                    .all(|len| len * BLOCK_SIZE >= 4 * MIB as usize)
+            );
+            assert!(
+                places.len() == 2 && places.iter().all(|offsets| offsets.is_sorted()),
+                "each disk has the file in order"
+            );
         }
         Ok(())
     });
@@ -83,12 +132,22 @@ fn three_streams_load_all_links_alike() {
 fn a_lone_stream_uses_two_peers() {
     with_cluster(5, async |world| {
         let (_, received) = stream(world, 1, 16).await?;
-        assert!(received.iter().sum::<u64>() == 16 && received.iter().all(|mib| *mib <= 8), "{received:?}");
+        assert!(
+            received.iter().sum::<u64>() == 16 && received.iter().all(|mib| *mib <= 8),
+            "{received:?}"
+        );
         let fs = world.fs(0).expect("a node");
         fs.unlink(&Caller::default(), fs.root(), b"0").await?;
         sleep(Duration::from_secs(30)).await;
-        let empty = super::stack::disk_of(&world.node(0).expect("a node")).expect("a disk").empty_mirrors().await?;
-        assert_eq!(empty.len() + 1, fs.disk().mirrors().len(), "all other mirrors can go back to the pool");
+        let empty = super::stack::disk_of(&world.node(0).expect("a node"))
+            .expect("a disk")
+            .empty_mirrors()
+            .await?;
+        assert_eq!(
+            empty.len() + 1,
+            fs.disk().mirrors().len(),
+            "all other mirrors can go back to the pool"
+        );
         Ok(())
     });
 }
@@ -98,7 +157,15 @@ async fn shared_file(world: &World) -> fs::Result<Ino> {
     let all = Vec::from_iter((0..world.len()).filter_map(|node| world.fs(node)));
     let file = make(&all[0], "shared").await?;
     for fs in &all {
-        fs.open(file, OpenFlags { read: true, write: true, append: false }).await?;
+        fs.open(
+            file,
+            OpenFlags {
+                read: true,
+                write: true,
+                append: false,
+            },
+        )
+        .await?;
     }
     for (mib, fs) in (0..).zip(&all) {
         write(fs, file, mib, 1).await.and(fs.sync().await)?;
@@ -107,12 +174,15 @@ async fn shared_file(world: &World) -> fs::Result<Ino> {
     Ok(file)
 }
 
-/// Each MiB takes 100 ms. So writers that sent their data under the token would need 1.8 s. No hand-over waits for data either.
+/// Each MiB takes 100 ms. So writers that sent their data under the token would need 1.8 s. No
+/// hand-over waits for data either.
 #[test]
 fn three_nodes_write_one_file_at_once() {
     with_cluster(3, async |world| {
         let (file, mut tasks) = (shared_file(world).await?, JoinSet::new());
-        world.net.set_options(|net| (net.bytes_per_s, net.slow_percent) = (10 * MIB, 0));
+        world
+            .net
+            .set_options(|net| (net.bytes_per_s, net.slow_percent) = (10 * MIB, 0));
         let began = Instant::now();
         for (node, fs) in (0..).zip((0..3).filter_map(|node| world.fs(node))) {
             tasks.spawn(async move {
@@ -122,17 +192,40 @@ fn three_nodes_write_one_file_at_once() {
                 fs.fsync(file, false).await
             });
         }
-        tasks.join_all().await.into_iter().collect::<fs::Result<()>>()?;
-        assert!(began.elapsed() < Duration::from_millis(900), "{:?}", began.elapsed());
-        assert_eq!(world.fs(0).expect("a node").check(&mut |_, _, _| {}).await?.issues, []);
+        tasks
+            .join_all()
+            .await
+            .into_iter()
+            .collect::<fs::Result<()>>()?;
+        assert!(
+            began.elapsed() < Duration::from_millis(900),
+            "{:?}",
+            began.elapsed()
+        );
+        assert_eq!(
+            world
+                .fs(0)
+                .expect("a node")
+                .check(&mut |_, _, _| {})
+                .await?
+                .issues,
+            []
+        );
         Ok(())
     });
 }
 
-/// Overwrites the first MiB on the first node, and lets something happen between the early data and its link. Returns the file, and
-/// the number of leaked blocks.
-async fn write_around(world: &mut World, meanwhile: impl AsyncFnOnce(&mut World)) -> fs::Result<(Ino, u64)> {
-    let (file, fs, other) = (shared_file(world).await?, world.fs(0).expect("a node"), world.fs(1).expect("a node"));
+/// Overwrites the first MiB on the first node, and lets something happen between the early data and
+/// its link. Returns the file, and the number of leaked blocks.
+async fn write_around(
+    world: &mut World,
+    meanwhile: impl AsyncFnOnce(&mut World),
+) -> fs::Result<(Ino, u64)> {
+    let (file, fs, other) = (
+        shared_file(world).await?,
+        world.fs(0).expect("a node"),
+        world.fs(1).expect("a node"),
+    );
     world.taps.lock().early_delay = Duration::from_secs(20);
     let (written, ()) = tokio::join!(write(&fs, file, 0, 2), async {
         sleep(Duration::from_secs(1)).await;
@@ -141,7 +234,13 @@ async fn write_around(world: &mut World, meanwhile: impl AsyncFnOnce(&mut World)
         meanwhile(world).await;
     });
     written.and(fs.fsync(file, false).await)?;
-    assert!(other.read_unnoticed(file, 0, MIB as u32).await?.contiguous() == vec![2; MIB as usize]);
+    assert!(
+        other
+            .read_unnoticed(file, 0, MIB as u32)
+            .await?
+            .contiguous()
+            == vec![2; MIB as usize]
+    );
     let report = other.check(&mut |_, _, _| {}).await?;
     assert!(report.is_sound(), "{report:?}");
     Ok((file, report.blocks_leaked))
@@ -150,8 +249,13 @@ async fn write_around(world: &mut World, meanwhile: impl AsyncFnOnce(&mut World)
 #[test]
 fn a_snapshot_discards_early_data() {
     with_cluster(3, async |world| {
-        let snapshot_point =
-            async |world: &mut World| drop(super::snapshots::take(world.node(1).expect("a node"), 1).await.expect("a snapshot"));
+        let snapshot_point = async |world: &mut World| {
+            drop(
+                super::snapshots::take(world.node(1).expect("a node"), 1)
+                    .await
+                    .expect("a snapshot"),
+            )
+        };
         let (file, leaked) = write_around(world, snapshot_point).await?;
         let fs = world.fs(1).expect("a node");
         assert_eq!(
@@ -170,8 +274,15 @@ fn an_absence_ends_the_claim_to_blocks() {
         let absence = async |world: &mut World| {
             world.isolate(0);
             sleep(Duration::from_secs(10)).await;
-            let collected = world.fs(1).expect("a node").collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true).await;
-            assert_eq!(collected.map(|report| report.leaked), Ok(MIB / BLOCK_SIZE as u64));
+            let collected = world
+                .fs(1)
+                .expect("a node")
+                .collect(fs::upkeep::gc::GcOptions::default(), &mut |_| true)
+                .await;
+            assert_eq!(
+                collected.map(|report| report.leaked),
+                Ok(MIB / BLOCK_SIZE as u64)
+            );
             world.heal();
         };
         assert_eq!(write_around(world, absence).await?.1, 0);

@@ -1,6 +1,8 @@
-//! The simulated machine of the services. Its supervisors run the product's core, and their programs only exist or not.
+//! The simulated machine of the services. Its supervisors run the product's core, and their
+//! programs only exist or not.
 //!
-//! One [`Floor`] sees all machines, so it notices each moment in which two of them run the same thing.
+//! One [`Floor`] sees all machines, so it notices each moment in which two of them run the same
+//! thing.
 
 use super::Planted;
 use super::clocks::LeaseClock;
@@ -14,7 +16,9 @@ use services::messages::{Directive, Member, Report};
 use services::programs::supervisor::{Action, Input, Supervisor};
 use services::spec::Spec;
 use services::troupes::member;
-use services::{Excerpt, Findings, Link, Machine, Means, Name, Part, Reason, Rehearsal, Survey, Trial};
+use services::{
+    Excerpt, Findings, Link, Machine, Means, Name, Part, Reason, Rehearsal, Survey, Trial,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +29,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 const TICK: Duration = Duration::from_millis(250);
 /// The longest delay of a supervisor on a busy machine, in milliseconds.
 const LAG_MS: u64 = 40;
-/// A node may start programs for this long after it has withdrawn its consent, with the orders that its supervisors have.
+/// A node may start programs for this long after it has withdrawn its consent, with the orders that
+/// its supervisors have.
 const CONSENT_LAG: Duration = Duration::from_secs(12);
 
 type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
@@ -73,7 +78,11 @@ pub(super) struct Floor {
 }
 
 impl Floor {
-    pub(super) fn new(clocks: impl Iterator<Item = LeaseClock>, rng: Rng, planted: Option<Planted>) -> Arc<Mutex<Floor>> {
+    pub(super) fn new(
+        clocks: impl Iterator<Item = LeaseClock>,
+        rng: Rng,
+        planted: Option<Planted>,
+    ) -> Arc<Mutex<Floor>> {
         let now = Instant::now();
         let host = |clock| Host {
             clock,
@@ -99,7 +108,11 @@ impl Floor {
 
     pub(super) fn freeze(&mut self, node: usize, time: Duration, with_supervisors: bool) {
         let host = &mut self.hosts[node];
-        *if with_supervisors { &mut host.frozen_until } else { &mut host.mute_until } = Instant::now() + time;
+        *if with_supervisors {
+            &mut host.frozen_until
+        } else {
+            &mut host.mute_until
+        } = Instant::now() + time;
     }
 
     pub(super) fn allow(&mut self, node: usize, allows: bool) {
@@ -114,27 +127,40 @@ impl Floor {
     /// Ends a supervisor, or one of its programs.
     pub(super) fn crash_something(&mut self, node: usize, is_supervisor: bool) {
         let supervisors = &mut self.hosts[node].supervisors;
-        let Some(group) = self.rng.pick(&Vec::from_iter(supervisors.keys().cloned())).cloned() else { return };
+        let Some(group) = self
+            .rng
+            .pick(&Vec::from_iter(supervisors.keys().cloned()))
+            .cloned()
+        else {
+            return;
+        };
         if is_supervisor {
             supervisors.remove(&group);
         } else if let Some((member, _)) = &supervisors[&group].shim {
             member.lock().program().crash();
-        } else if let Some(name) = self.rng.pick(&Vec::from_iter(supervisors[&group].programs.keys().cloned())) {
-            let _ =
-                supervisors[&group].news.send(News::Program(Input::Exited(name.clone(), Reason::Other("has crashed".into()))));
+        } else if let Some(name) = self.rng.pick(&Vec::from_iter(
+            supervisors[&group].programs.keys().cloned(),
+        )) {
+            let _ = supervisors[&group].news.send(News::Program(Input::Exited(
+                name.clone(),
+                Reason::Other("has crashed".into()),
+            )));
         }
     }
 
     /// Each program with its node, also the frozen ones.
     pub(super) fn programs(&self) -> Vec<(String, usize)> {
-        let supervisors = self
-            .hosts
-            .iter()
-            .enumerate()
-            .flat_map(|(node, host)| host.supervisors.values().map(move |supervisor| (node, supervisor)));
-        let mut all = Vec::from_iter(
-            supervisors.flat_map(|(node, supervisor)| supervisor.programs.keys().map(move |name| (name.to_string(), node))),
-        );
+        let supervisors = self.hosts.iter().enumerate().flat_map(|(node, host)| {
+            host.supervisors
+                .values()
+                .map(move |supervisor| (node, supervisor))
+        });
+        let mut all = Vec::from_iter(supervisors.flat_map(|(node, supervisor)| {
+            supervisor
+                .programs
+                .keys()
+                .map(move |name| (name.to_string(), node))
+        }));
         all.sort();
         all
     }
@@ -142,10 +168,17 @@ impl Floor {
     /// The programs that run on a node at this moment, each with the number of its start.
     pub(super) fn running(&self, node: usize) -> Vec<(String, u64)> {
         let host = &self.hosts[node];
-        let supervisors =
-            host.supervisors.values().filter(|supervisor| !supervisor.is_frozen && host.frozen_until <= Instant::now());
+        let supervisors = host
+            .supervisors
+            .values()
+            .filter(|supervisor| !supervisor.is_frozen && host.frozen_until <= Instant::now());
         supervisors
-            .flat_map(|supervisor| supervisor.programs.keys().map(|name| (name.to_string(), supervisor.terms[name])))
+            .flat_map(|supervisor| {
+                supervisor
+                    .programs
+                    .keys()
+                    .map(|name| (name.to_string(), supervisor.terms[name]))
+            })
             .collect()
     }
 
@@ -154,25 +187,41 @@ impl Floor {
         let mut owners = BTreeMap::new();
         for (node, host) in self.hosts.iter().enumerate() {
             for (group, supervisor) in &host.supervisors {
-                let mut things =
-                    Vec::from_iter((host.clock.now() < supervisor.core.until()).then(|| format!("a service lease for {group}")));
-                // A machine that thaws may run its programs until its supervisor runs. The manual names that limit.
-                if !supervisor.is_frozen && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now() {
+                let mut things = Vec::from_iter(
+                    (host.clock.now() < supervisor.core.until())
+                        .then(|| format!("a service lease for {group}")),
+                );
+                // A machine that thaws may run its programs until its supervisor runs. The manual
+                // names that limit.
+                if !supervisor.is_frozen
+                    && host.frozen_until + Duration::from_millis(2 * LAG_MS) <= Instant::now()
+                {
                     for (name, member) in &supervisor.programs {
                         things.push(format!("the program of {name}"));
-                        things.extend(member.spec.ip.iter().map(|address| format!("the address {address}")));
+                        things.extend(
+                            member
+                                .spec
+                                .ip
+                                .iter()
+                                .map(|address| format!("the address {address}")),
+                        );
                     }
                 }
                 for thing in things {
                     if let Some(other) = owners.insert(thing.clone(), node) {
-                        self.violation.get_or_insert(format!("n{} and n{} both have {thing}", other + 1, node + 1));
+                        self.violation.get_or_insert(format!(
+                            "n{} and n{} both have {thing}",
+                            other + 1,
+                            node + 1
+                        ));
                     }
                 }
             }
         }
     }
 
-    /// Steps a supervisor. Returns its report, and the time until its next step. `None` if it has ended.
+    /// Steps a supervisor. Returns its report, and the time until its next step. `None` if it has
+    /// ended.
     fn step(
         &mut self,
         node: usize,
@@ -181,15 +230,22 @@ impl Floor {
         mut input: Input,
     ) -> Option<(Report, Duration)> {
         let (host, own) = (&mut self.hosts[node], own.upgrade()?);
-        let supervisor = host.supervisors.get_mut(group).filter(|supervisor| supervisor.news.same_channel(&own))?;
+        let supervisor = host
+            .supervisors
+            .get_mut(group)
+            .filter(|supervisor| supervisor.news.same_channel(&own))?;
         match (&mut input, self.planted) {
-            (Input::Gone(name), _) => (_, supervisor.shim) = (supervisor.programs.remove(name), None),
-            (Input::Directive(Directive { service_lease, .. }), Some(Planted::LongServiceLeases)) => {
-                service_lease.until = service_lease.until + 2 * TICK
+            (Input::Gone(name), _) => {
+                (_, supervisor.shim) = (supervisor.programs.remove(name), None)
             }
-            (Input::Directive(Directive { service_lease, .. }), Some(Planted::SurvivingSupervisors)) => {
-                service_lease.expects_restart = true
-            }
+            (
+                Input::Directive(Directive { service_lease, .. }),
+                Some(Planted::LongServiceLeases),
+            ) => service_lease.until = service_lease.until + 2 * TICK,
+            (
+                Input::Directive(Directive { service_lease, .. }),
+                Some(Planted::SurvivingSupervisors),
+            ) => service_lease.expects_restart = true,
             _ => {}
         }
         for action in supervisor.core.step(host.clock.now(), input) {
@@ -198,26 +254,42 @@ impl Floor {
                     supervisor.is_frozen = action == Action::Freeze;
                     continue;
                 }
-                Action::Start(member) if !host.has_programs && needs_program(&member.spec) => {
-                    (Input::Exited(member.name, Reason::CannotStart("it has no program".into())), 300)
-                }
+                Action::Start(member) if !host.has_programs && needs_program(&member.spec) => (
+                    Input::Exited(member.name, Reason::CannotStart("it has no program".into())),
+                    300,
+                ),
                 Action::Start(member) => {
-                    if host.refuses_since.is_some_and(|since| since.elapsed() > CONSENT_LAG) {
-                        self.violation.get_or_insert(format!("n{} starts {} without consent", node + 1, member.name));
+                    if host
+                        .refuses_since
+                        .is_some_and(|since| since.elapsed() > CONSENT_LAG)
+                    {
+                        self.violation.get_or_insert(format!(
+                            "n{} starts {} without consent",
+                            node + 1,
+                            member.name
+                        ));
                     }
                     self.starts += 1;
                     if member.spec.troupe.is_some() {
                         let program = Adder::new(node, self.traits, self.planted, self.rng.fork());
-                        supervisor.shim = Some((Arc::new(member::Member::new(program).into()), watch::Sender::new(())));
+                        supervisor.shim = Some((
+                            Arc::new(member::Member::new(program).into()),
+                            watch::Sender::new(()),
+                        ));
                     }
                     supervisor.terms.insert(member.name.clone(), self.starts);
-                    supervisor.programs.insert(member.name.clone(), (*member).clone());
+                    supervisor
+                        .programs
+                        .insert(member.name.clone(), (*member).clone());
                     (Input::Started(member.name), 300)
                 }
                 Action::Check(name, ..) => (Input::Checked(name, Ok(())), 100),
                 Action::Resume(name, _) => (Input::Started(name), 300),
                 Action::Readdress(name, addresses) => {
-                    supervisor.programs.entry(name.clone()).and_modify(|member| member.spec.ip = addresses);
+                    supervisor
+                        .programs
+                        .entry(name.clone())
+                        .and_modify(|member| member.spec.ip = addresses);
                     (Input::Readdressed(name, Ok(())), 100)
                 }
                 Action::Reload(name, edition, ..) => (Input::Reloaded(name, edition, Ok(())), 100),
@@ -226,15 +298,26 @@ impl Floor {
                 Action::Note(..) => continue,
                 Action::Abort => return host.supervisors.remove(group).and(None),
             };
-            let (news, delay) = (own.downgrade(), Duration::from_millis(self.rng.below(longest_ms)));
+            let (news, delay) = (
+                own.downgrade(),
+                Duration::from_millis(self.rng.below(longest_ms)),
+            );
             tokio::spawn(async move {
                 sleep(delay).await;
-                news.upgrade().map(|news| news.send(News::Program(answer)).is_ok())
+                news.upgrade()
+                    .map(|news| news.send(News::Program(answer)).is_ok())
             });
         }
-        let (report, left) = (supervisor.core.report(), supervisor.core.until().since(host.clock.now()));
+        let (report, left) = (
+            supervisor.core.report(),
+            supervisor.core.until().since(host.clock.now()),
+        );
         self.check();
-        Some((report, if left.is_zero() { TICK } else { left.min(TICK) } + Duration::from_millis(1 + self.rng.below(LAG_MS))))
+        Some((
+            report,
+            if left.is_zero() { TICK } else { left.min(TICK) }
+                + Duration::from_millis(1 + self.rng.below(LAG_MS)),
+        ))
     }
 }
 
@@ -243,7 +326,12 @@ fn needs_program(spec: &Spec) -> bool {
 }
 
 /// The supervisor's process.
-async fn keep(machine: SimMachine, group: Name, own: mpsc::WeakUnboundedSender<News>, mut news: mpsc::UnboundedReceiver<News>) {
+async fn keep(
+    machine: SimMachine,
+    group: Name,
+    own: mpsc::WeakUnboundedSender<News>,
+    mut news: mpsc::UnboundedReceiver<News>,
+) {
     let (mut daemon, mut pause, mut told) = (None::<Connection>, TICK, None);
     loop {
         let is_mute = machine.floor.lock().hosts[machine.node].mute_until > Instant::now();
@@ -271,8 +359,14 @@ async fn keep(machine: SimMachine, group: Name, own: mpsc::WeakUnboundedSender<N
         if thaws > Instant::now() {
             sleep_until(thaws).await;
         }
-        let Some((report, next)) = machine.floor.lock().step(machine.node, &group, &own, input) else { return };
-        if told.as_ref() != Some(&report) && daemon.as_ref().is_some_and(|(reports, _)| reports.try_send(report.clone()).is_ok())
+        let Some((report, next)) = machine.floor.lock().step(machine.node, &group, &own, input)
+        else {
+            return;
+        };
+        if told.as_ref() != Some(&report)
+            && daemon
+                .as_ref()
+                .is_some_and(|(reports, _)| reports.try_send(report.clone()).is_ok())
         {
             told = Some(report);
         }
@@ -289,10 +383,18 @@ pub(super) struct SimMachine {
 
 impl SimMachine {
     fn pipe(&self, group: &Name) -> Option<Pipe> {
-        let ((to, mut orders), (reports, from), floor) = (mpsc::channel(1), mpsc::channel(1), self.floor.lock());
+        let ((to, mut orders), (reports, from), floor) =
+            (mpsc::channel(1), mpsc::channel(1), self.floor.lock());
         let supervisor = floor.hosts[self.node].supervisors.get(group)?;
-        let (member, mut alive) = supervisor.shim.as_ref().map(|(member, alive)| (member.clone(), alive.subscribe()))?;
-        let (born, machine, group) = (supervisor.programs.get(group)?.born, self.clone(), group.clone());
+        let (member, mut alive) = supervisor
+            .shim
+            .as_ref()
+            .map(|(member, alive)| (member.clone(), alive.subscribe()))?;
+        let (born, machine, group) = (
+            supervisor.programs.get(group)?.born,
+            self.clone(),
+            group.clone(),
+        );
         let serve = async move {
             reports.send(FromShim::Hello(born, None)).await.ok()?;
             while let Some(ToShim::Order(order, may_copy)) = orders.recv().await {
@@ -308,7 +410,10 @@ impl SimMachine {
                         .supervisors
                         .get(&group)?
                         .news
-                        .send(News::Program(Input::Exited(group.clone(), Reason::Other("has quit".into()))));
+                        .send(News::Program(Input::Exited(
+                            group.clone(),
+                            Reason::Other("has quit".into()),
+                        )));
                 }
                 reports.send(FromShim::Member(report?)).await.ok()?;
             }
@@ -326,36 +431,64 @@ impl SimMachine {
 
     fn is_frozen(&self, group: &Name) -> bool {
         let host = &self.floor.lock().hosts[self.node];
-        host.frozen_until > Instant::now() || host.supervisors.get(group).is_some_and(|supervisor| supervisor.is_frozen)
+        host.frozen_until > Instant::now()
+            || host
+                .supervisors
+                .get(group)
+                .is_some_and(|supervisor| supervisor.is_frozen)
     }
 
     fn link(&self, group: &Name) -> Result<Link, String> {
-        let ((directives, from_daemon), (to_daemon, reports)) = (mpsc::channel(64), mpsc::channel(64));
+        let ((directives, from_daemon), (to_daemon, reports)) =
+            (mpsc::channel(64), mpsc::channel(64));
         let floor = self.floor.lock();
-        let supervisor = floor.hosts[self.node].supervisors.get(group).ok_or("it is gone")?;
-        let _ = supervisor.news.send(News::Connected((to_daemon, from_daemon)));
-        Ok(Link { directives, reports })
+        let supervisor = floor.hosts[self.node]
+            .supervisors
+            .get(group)
+            .ok_or("it is gone")?;
+        let _ = supervisor
+            .news
+            .send(News::Connected((to_daemon, from_daemon)));
+        Ok(Link {
+            directives,
+            reports,
+        })
     }
 }
 
 impl Machine for SimMachine {
     fn means(&self) -> Means {
         let allows = self.floor.lock().hosts[self.node].refuses_since.is_none();
-        Means { allowed: Vec::from_iter(allows.then(|| "root".into())), ..Means::default() }
+        Means {
+            allowed: Vec::from_iter(allows.then(|| "root".into())),
+            ..Means::default()
+        }
     }
 
     fn survey(&self, specs: Vec<Spec>, _: BTreeSet<String>) -> BoxFuture<'_, Survey> {
-        let is_tried = self.floor.lock().traits.has_criu && specs.iter().any(|spec| spec.troupe.is_some());
-        Box::pin(std::future::ready(Survey { criu: is_tried.then_some(Trial::Passed), ..Survey::default() }))
+        let is_tried =
+            self.floor.lock().traits.has_criu && specs.iter().any(|spec| spec.troupe.is_some());
+        Box::pin(std::future::ready(Survey {
+            criu: is_tried.then_some(Trial::Passed),
+            ..Survey::default()
+        }))
     }
 
-    fn rehearse(&self, Rehearsal { spec, is_fit, .. }: Rehearsal) -> BoxFuture<'_, Option<Findings>> {
+    fn rehearse(
+        &self,
+        Rehearsal { spec, is_fit, .. }: Rehearsal,
+    ) -> BoxFuture<'_, Option<Findings>> {
         Box::pin(async move {
             let lag = Duration::from_millis(self.floor.lock().rng.below(LAG_MS));
             sleep(lag).await;
-            let lacks_program = is_fit && needs_program(&spec) && !self.floor.lock().hosts[self.node].has_programs;
+            let lacks_program =
+                is_fit && needs_program(&spec) && !self.floor.lock().hosts[self.node].has_programs;
             let check = spec.check.filter(|_| is_fit).map(|_| Ok(()));
-            Some(Findings { fault: lacks_program.then(|| "has no program".into()), check, ..Findings::default() })
+            Some(Findings {
+                fault: lacks_program.then(|| "has no program".into()),
+                check,
+                ..Findings::default()
+            })
         })
     }
 
@@ -364,7 +497,11 @@ impl Machine for SimMachine {
     }
 
     fn leftovers(&self) -> Vec<Name> {
-        self.floor.lock().hosts[self.node].supervisors.keys().cloned().collect()
+        self.floor.lock().hosts[self.node]
+            .supervisors
+            .keys()
+            .cloned()
+            .collect()
     }
 
     fn start(&self, group: &Name) -> BoxFuture<'_, Result<Link, String>> {
@@ -372,9 +509,23 @@ impl Machine for SimMachine {
         tokio::spawn(keep(self.clone(), group.clone(), news.downgrade(), inbox));
         let mut floor = self.floor.lock();
         let core = Supervisor::new(floor.hosts[self.node].clock.now());
-        let process = Process { core, news, programs: BTreeMap::new(), terms: BTreeMap::new(), shim: None, is_frozen: true };
-        if floor.hosts[self.node].supervisors.insert(group.clone(), process).is_some() {
-            floor.violation.get_or_insert(format!("n{} has two supervisors for {group}", self.node + 1));
+        let process = Process {
+            core,
+            news,
+            programs: BTreeMap::new(),
+            terms: BTreeMap::new(),
+            shim: None,
+            is_frozen: true,
+        };
+        if floor.hosts[self.node]
+            .supervisors
+            .insert(group.clone(), process)
+            .is_some()
+        {
+            floor.violation.get_or_insert(format!(
+                "n{} has two supervisors for {group}",
+                self.node + 1
+            ));
         }
         drop(floor);
         self.connect(group)

@@ -1,9 +1,11 @@
-//! Power losses at every point of a short workload. All nodes lose power after the first message, write or flush, then in
-//! another run after the second one, and so on. Afterwards all fsync'd data must be there. Each register must have a state
-//! that it had since then, and the file system and its copies must have no damage.
+//! Power losses at every point of a short workload. All nodes lose power after the first message,
+//! write or flush, then in another run after the second one, and so on. Afterwards all fsync'd data
+//! must be there. Each register must have a state that it had since then, and the file system and
+//! its copies must have no damage.
 //!
-//! The workload is short, so that a sweep can cover all of it. Each sweep runs in several situations, because the writes
-//! depend on the copies that take part. A second power loss can also interrupt the recovery from the first one at any point.
+//! The workload is short, so that a sweep can cover all of it. Each sweep runs in several
+//! situations, because the writes depend on the copies that take part. A second power loss can also
+//! interrupt the recovery from the first one at any point.
 
 use super::concurrent::{Programs, Shared, prepare};
 use super::world::World;
@@ -23,7 +25,8 @@ pub enum Before {
     Resync,
     /// All nodes have lost power during the work, and recover.
     Recovery,
-    /// A node was cut off during its work, and returns with unwritten changes. The others have used some of them.
+    /// A node was cut off during its work, and returns with unwritten changes. The others have used
+    /// some of them.
     Return,
 }
 
@@ -36,7 +39,12 @@ const FIRST_MAX: u64 = 300;
 ///
 /// # Errors
 /// If a check fails. The message describes the problem.
-pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync: bool) -> Result<u64, String> {
+pub async fn run(
+    world: &mut World,
+    before: Before,
+    after: Option<u64>,
+    no_fsync: bool,
+) -> Result<u64, String> {
     let nodes = world.len();
     let shared = Arc::new(Shared::new(nodes, no_fsync));
     let mut programs = Programs::new(shared.clone(), world);
@@ -74,9 +82,15 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
             shared.depart(victim, false);
             world.isolate(victim);
             world.declared_dead(victim).await?;
-            programs.read_one(world, (victim + 1) % nodes, victim).await?;
+            programs
+                .read_one(world, (victim + 1) % nodes, victim)
+                .await?;
             world.heal();
-            world.until("the node is a member again", |w| w.config().is_some_and(|config| config.up().len() == nodes)).await?;
+            world
+                .until("the node is a member again", |w| {
+                    w.config().is_some_and(|config| config.up().len() == nodes)
+                })
+                .await?;
             begun = power_switch.passed();
             power_switch.close_after(after.unwrap_or(u64::MAX));
             let fs = world.fs(victim).ok_or("no file system")?;
@@ -117,7 +131,9 @@ pub async fn run(world: &mut World, before: Before, after: Option<u64>, no_fsync
     power_loss(world, &mut programs, &shared);
     restart(world).await?;
     world.settled().await?;
-    world.until("all copies are in sync", World::in_sync).await?;
+    world
+        .until("all copies are in sync", World::in_sync)
+        .await?;
     (0..nodes).for_each(|node| shared.trust(node));
     for node in 0..nodes {
         programs.read_all(world, node).await?;
@@ -142,7 +158,10 @@ async fn work(world: &mut World, programs: &mut Programs) -> Result<(), String> 
     ended(world, programs).await;
     match programs.have_ended() {
         true => Ok(()),
-        false => Err(format!("no progress: the first workload does not finish\n{}", world.dump())),
+        false => Err(format!(
+            "no progress: the first workload does not finish\n{}",
+            world.dump()
+        )),
     }
 }
 

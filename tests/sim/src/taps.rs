@@ -1,8 +1,12 @@
-//! Stands between each node's shared disk and what that calls. It records the returns, delays them, and plants bugs.
+//! Stands between each node's shared disk and what that calls. It records the returns, delays them,
+//! and plants bugs.
 
 use super::Planted;
 use cluster::{BlockNo, BoxFuture, Epoch, Incarnation, MirrorId, NodeId, View, watch};
-use mirror::{BlockRead, Completion, MirrorError, Mirrors, Newer, Ownership, RegionFree, Space, Tag, Version, WriteGroup};
+use mirror::{
+    BlockRead, Completion, MirrorError, Mirrors, Newer, Ownership, RegionFree, Space, Tag, Version,
+    WriteGroup,
+};
 use parking_lot::Mutex;
 use sld::absence::{Used, UsedAfter};
 use sld::{Grant, ObjectId, Return, Witnesses};
@@ -16,13 +20,17 @@ use tokio::time::sleep;
 pub(super) struct Taps {
     /// All returns that have ended.
     pub returns: Vec<(NodeId, Return)>,
-    /// While this is set, a node that returns does not get the answers about its files. The number counts such answers.
+    /// While this is set, a node that returns does not get the answers about its files. The number
+    /// counts such answers.
     pub held: Option<u64>,
-    /// Whether the first of these answers still passes. The node gets the second one while it holds its tokens.
+    /// Whether the first of these answers still passes. The node gets the second one while it holds
+    /// its tokens.
     pub passes_one: bool,
-    /// A node that has forgotten all its writes after these, as if somebody had reverted its machine.
+    /// A node that has forgotten all its writes after these, as if somebody had reverted its
+    /// machine.
     pub memory: Option<(NodeId, Vec<Completion>)>,
-    /// The number of requests for blocks that were in no cache. A server can answer them from its log, without its disk.
+    /// The number of requests for blocks that were in no cache. A server can answer them from its
+    /// log, without its disk.
     pub fetches: u64,
     /// The delay of the acknowledgements of early data, so that more can happen before its link.
     pub early_delay: Duration,
@@ -34,10 +42,14 @@ pub(super) struct Taps {
 
 impl Taps {
     fn delay_of(&mut self, group: &WriteGroup) -> Duration {
-        let is_early =
-            group.fresh_data && matches!(&group.writes[..], [only] if Some(fs::Ino(only.tag.owner)) == self.shared_file);
+        let is_early = group.fresh_data
+            && matches!(&group.writes[..], [only] if Some(fs::Ino(only.tag.owner)) == self.shared_file);
         self.early_groups += u64::from(is_early);
-        if is_early { self.early_delay } else { Duration::ZERO }
+        if is_early {
+            self.early_delay
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Adds the results of the returns to a run's counts.
@@ -46,7 +58,10 @@ impl Taps {
         for (_, report) in &self.returns {
             for (what, count) in [
                 ("return", 1),
-                ("return that keeps and drops", usize::from(report.kept > 0 && report.dropped > 0)),
+                (
+                    "return that keeps and drops",
+                    usize::from(report.kept > 0 && report.dropped > 0),
+                ),
                 ("changed file kept", report.kept),
                 ("changed file dropped", report.dropped),
                 ("lock kept", report.kept_locks),
@@ -69,11 +84,17 @@ pub(super) struct Tap {
 
 impl node::Between for Tap {
     fn mirrors(&self, inner: Arc<dyn Mirrors>) -> Arc<dyn Mirrors> {
-        Arc::new(Tapped { tap: self.clone(), inner })
+        Arc::new(Tapped {
+            tap: self.clone(),
+            inner,
+        })
     }
 
     fn witnesses(&self, inner: Box<dyn Witnesses>) -> Box<dyn Witnesses> {
-        Box::new(Tapped { tap: self.clone(), inner })
+        Box::new(Tapped {
+            tap: self.clone(),
+            inner,
+        })
     }
 }
 
@@ -93,20 +114,39 @@ impl Witnesses for Tapped<Box<dyn Witnesses>> {
     fn used_after(&self, question: UsedAfter) -> BoxFuture<'_, Option<Vec<Used>>> {
         Box::pin(async move {
             let mut answers = self.inner.used_after(question).await;
-            let are_all_up = self.tap.view.borrow().config.nodes.values().all(|node| node.up);
+            let are_all_up = self
+                .tap
+                .view
+                .borrow()
+                .config
+                .nodes
+                .values()
+                .all(|node| node.up);
             match (self.tap.planted, &mut answers) {
                 (Some(Planted::TrustedRestarts), None) if are_all_up => answers = Some(Vec::new()),
-                (Some(Planted::SkippedWitnesses), None) if !are_all_up => answers = Some(Vec::new()),
-                (Some(Planted::OldMemory), Some(all)) => all.iter_mut().for_each(|used| used.completions.clear()),
+                (Some(Planted::SkippedWitnesses), None) if !are_all_up => {
+                    answers = Some(Vec::new())
+                }
+                (Some(Planted::OldMemory), Some(all)) => {
+                    all.iter_mut().for_each(|used| used.completions.clear())
+                }
                 (Some(Planted::UnnotedRegions), Some(all)) => {
-                    all.iter_mut().for_each(|used| used.objects.retain(|object| !matches!(object, ObjectId::Region(..))));
+                    all.iter_mut().for_each(|used| {
+                        used.objects
+                            .retain(|object| !matches!(object, ObjectId::Region(..)))
+                    });
                 }
                 _ => {}
             }
             if std::mem::take(&mut self.tap.taps.lock().passes_one) {
                 return answers;
             }
-            self.tap.taps.lock().held.iter_mut().for_each(|held| *held += 1);
+            self.tap
+                .taps
+                .lock()
+                .held
+                .iter_mut()
+                .for_each(|held| *held += 1);
             while self.tap.taps.lock().held.is_some() {
                 sleep(Duration::from_millis(10)).await;
             }
@@ -116,7 +156,11 @@ impl Witnesses for Tapped<Box<dyn Witnesses>> {
 
     fn returned(&self, report: Return) {
         tracing::info!("{} has returned: {report:?}", self.tap.me);
-        self.tap.taps.lock().returns.push((self.tap.me, report.clone()));
+        self.tap
+            .taps
+            .lock()
+            .returns
+            .push((self.tap.me, report.clone()));
         self.inner.returned(report);
     }
 }
@@ -129,7 +173,10 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
         group: WriteGroup,
     ) -> BoxFuture<'static, Result<Version, MirrorError>> {
         let is_repeated = self.tap.planted == Some(Planted::RepeatedFrees)
-            && group.writes.iter().any(|write| write.tag.kind == mirror::Kind::Free);
+            && group
+                .writes
+                .iter()
+                .any(|write| write.tag.kind == mirror::Kind::Free);
         let delay = self.tap.taps.lock().delay_of(&group);
         let written = self.inner.submit_as(writer, mirror, group);
         if !delay.is_zero() {
@@ -146,21 +193,44 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
             return written;
         }
         // The group seems never to have left the node.
-        let unsent = |error| if let MirrorError::Fenced { .. } = error { MirrorError::Fenced { counter: 0 } } else { error };
+        let unsent = |error| {
+            if let MirrorError::Fenced { .. } = error {
+                MirrorError::Fenced { counter: 0 }
+            } else {
+                error
+            }
+        };
         Box::pin(async move { written.await.map_err(unsent) })
     }
     fn completions(&self, node: NodeId) -> Vec<Completion> {
-        let memory = self.tap.taps.lock().memory.clone().filter(|(forgetful, _)| [node, self.tap.me] == [*forgetful; 2]);
+        let memory = self
+            .tap
+            .taps
+            .lock()
+            .memory
+            .clone()
+            .filter(|(forgetful, _)| [node, self.tap.me] == [*forgetful; 2]);
         memory.map_or_else(|| self.inner.completions(node), |(_, known)| known)
     }
-    fn refused(&self, mirror: MirrorId, claims: Vec<Ownership>) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
+    fn refused(
+        &self,
+        mirror: MirrorId,
+        claims: Vec<Ownership>,
+    ) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
         self.inner.refused(mirror, claims)
     }
-    fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
+    fn read(
+        &self,
+        blocks: Vec<BlockNo>,
+    ) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
         self.tap.taps.lock().fetches += 1;
         self.inner.read(blocks)
     }
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
+    fn tags(
+        &self,
+        first: BlockNo,
+        count: u32,
+    ) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
         self.inner.tags(first, count)
     }
     fn newer(&self, first: BlockNo, counter: u64) -> BoxFuture<'_, Result<Newer, MirrorError>> {
@@ -172,7 +242,11 @@ impl Mirrors for Tapped<Arc<dyn Mirrors>> {
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         self.inner.skip_empty(first)
     }
-    fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
+    fn region_free(
+        &self,
+        mirror: MirrorId,
+        region: u32,
+    ) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         self.inner.region_free(mirror, region)
     }
     fn space(&self, mirror: MirrorId) -> BoxFuture<'static, Result<Space, MirrorError>> {

@@ -1,7 +1,10 @@
-//! The files of the mode `services`. Each start of a service begins a *term*, which appends to a file of its own.
+//! The files of the mode `services`. Each start of a service begins a *term*, which appends to a
+//! file of its own.
 //!
-//! - A term looks up the sizes of its predecessors' files, which is no use of them. None of these files may ever grow again.
-//! - Each node also overwrites a file outside of any service. That file may go back only after a return without proof.
+//! - A term looks up the sizes of its predecessors' files, which is no use of them. None of these
+//!   files may ever grow again.
+//! - Each node also overwrites a file outside of any service. That file may go back only after a
+//!   return without proof.
 
 use super::Planted;
 use super::snapshots::within;
@@ -19,7 +22,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The pause between two writes of a program. It is shorter than a lease, so a node that is cut off has unwritten changes.
+/// The pause between two writes of a program. It is shorter than a lease, so a node that is cut off
+/// has unwritten changes.
 const PAUSE: Duration = Duration::from_millis(600);
 
 /// A service's name, and the number of its start.
@@ -73,19 +77,39 @@ impl Terms {
     pub(super) async fn new(world: &World, floor: Arc<Mutex<Floor>>) -> Result<Arc<Terms>, String> {
         let (fs, mut plain) = (world.fs(0).ok_or("n1 is down")?, Vec::new());
         for node in 1..=world.len() {
-            let made = fs.make(&Caller::default(), fs.root(), format!("n{node}").as_bytes(), NewNode::File, 0o644).await;
+            let made = fs
+                .make(
+                    &Caller::default(),
+                    fs.root(),
+                    format!("n{node}").as_bytes(),
+                    NewNode::File,
+                    0o644,
+                )
+                .await;
             plain.push(made.map_err(|e| e.to_string())?.ino);
         }
         fs.sync().await.map_err(|e| e.to_string())?;
-        let (taps, marks_calls) = (world.taps.clone(), world.planted != Some(Planted::UnmarkedServices));
-        Ok(Arc::new(Terms { floor, taps, marks_calls, plain, sizes: Mutex::default(), has_ended: false.into() }))
+        let (taps, marks_calls) = (
+            world.taps.clone(),
+            world.planted != Some(Planted::UnmarkedServices),
+        );
+        Ok(Arc::new(Terms {
+            floor,
+            taps,
+            marks_calls,
+            plain,
+            sizes: Mutex::default(),
+            has_ended: false.into(),
+        }))
     }
 
     /// Starts the programs of a daemon.
     pub(super) fn start(self: &Arc<Self>, node: &Arc<Node>) {
         let (terms, running) = (self.clone(), node.clone());
         node.spawn(async move {
-            let Ok((_, fs)) = Box::pin(running.filesystem(FS_NAME)).await else { return };
+            let Ok((_, fs)) = Box::pin(running.filesystem(FS_NAME)).await else {
+                return;
+            };
             let index = running.cluster().local().0 as usize - 1;
             tokio::join!(biased; terms.serve(&fs, index), terms.overwrite(&fs, index));
         });
@@ -107,29 +131,56 @@ impl Terms {
         }
     }
 
-    async fn append(&self, fs: &FileSystem, node: usize, term: Term, files: &mut BTreeMap<Term, Ino>) -> fs::Result<()> {
+    async fn append(
+        &self,
+        fs: &FileSystem,
+        node: usize,
+        term: Term,
+        files: &mut BTreeMap<Term, Ino>,
+    ) -> fs::Result<()> {
         let call = |object| {
             let fs = fs.for_call(None);
             let call = fs.call().expect("it is for a call");
-            call.set_author(Program { floor: self.floor.clone(), node, term: term.clone(), object });
+            call.set_author(Program {
+                floor: self.floor.clone(),
+                node,
+                term: term.clone(),
+                object,
+            });
             if self.marks_calls {
                 call.set_of_service();
             }
             fs
         };
         if let Some(file) = files.get(&term).copied() {
-            return call(file).write(file, At::End, Payload::new(0, b"more"), false).await.map(drop);
+            return call(file)
+                .write(file, At::End, Payload::new(0, b"more"), false)
+                .await
+                .map(drop);
         }
         self.sizes.lock().entry(term.clone()).or_default();
-        let is_unseen =
-            |(old, size): (&Term, &Option<u64>)| (old.0 == term.0 && old.1 < term.1 && size.is_none()).then(|| old.clone());
+        let is_unseen = |(old, size): (&Term, &Option<u64>)| {
+            (old.0 == term.0 && old.1 < term.1 && size.is_none()).then(|| old.clone())
+        };
         let predecessors = Vec::from_iter(self.sizes.lock().iter().filter_map(is_unseen));
         for old in predecessors {
             let size = size_of(fs, &old).await?;
-            self.sizes.lock().entry(old).or_default().get_or_insert(size);
+            self.sizes
+                .lock()
+                .entry(old)
+                .or_default()
+                .get_or_insert(size);
         }
-        let file =
-            call(fs.root()).make(&Caller::default(), fs.root(), name_of(&term).as_bytes(), NewNode::File, 0o644).await?.ino;
+        let file = call(fs.root())
+            .make(
+                &Caller::default(),
+                fs.root(),
+                name_of(&term).as_bytes(),
+                NewNode::File,
+                0o644,
+            )
+            .await?
+            .ino;
         fs.fsync(file, false).await?;
         files.insert(term, file);
         Ok(())
@@ -139,17 +190,35 @@ impl Terms {
         let file = self.plain[node];
         for number in 0_u64.. {
             let known = self.taps.lock().returns.len();
-            let written = fs.write(file, At::Offset(0), Payload::new(0, &number.to_le_bytes()), false).await;
+            let written = fs
+                .write(
+                    file,
+                    At::Offset(0),
+                    Payload::new(0, &number.to_le_bytes()),
+                    false,
+                )
+                .await;
             if !self.pause().await {
                 return;
             }
-            let read = fs.read(file, 0, 8).await.map(|bytes| bytes.contiguous().to_vec());
-            let is_kept = written.is_ok() && read.as_ref().is_ok_and(|bytes| *bytes == number.to_le_bytes());
+            let read = fs
+                .read(file, 0, 8)
+                .await
+                .map(|bytes| bytes.contiguous().to_vec());
+            let is_kept = written.is_ok()
+                && read
+                    .as_ref()
+                    .is_ok_and(|bytes| *bytes == number.to_le_bytes());
             let is_excused = |why: &Forfeit| matches!(why, Forfeit::NoProof | Forfeit::Stalled);
             let returns = self.taps.lock().returns[known..].to_vec();
-            if !is_kept && !returns.iter().any(|(who, report)| who.0 as usize == node + 1 && report.why.iter().any(is_excused)) {
+            if !is_kept
+                && !returns.iter().any(|(who, report)| {
+                    who.0 as usize == node + 1 && report.why.iter().any(is_excused)
+                })
+            {
                 let what = format!(
-                    "n{} has lost write {number} of a program beside the services: {written:?}, {read:?}, {returns:?}",
+                    "n{} has lost write {number} of a program beside the services: {written:?}, \
+                     {read:?}, {returns:?}",
                     node + 1
                 );
                 self.floor.lock().violation.get_or_insert(what);
@@ -162,11 +231,17 @@ impl Terms {
         self.has_ended.store(true, Ordering::Relaxed);
         world.returned().await?;
         let (fs, sizes) = (world.fs(0).ok_or("n1 is down")?, self.sizes.lock().clone());
-        for (term, seen) in sizes.into_iter().filter_map(|(term, size)| Some((term, size?))) {
-            let size = within("a look-up", size_of(&fs, &term)).await?.map_err(|e| e.to_string())?;
+        for (term, seen) in sizes
+            .into_iter()
+            .filter_map(|(term, size)| Some((term, size?)))
+        {
+            let size = within("a look-up", size_of(&fs, &term))
+                .await?
+                .map_err(|e| e.to_string())?;
             if size > seen {
                 return Err(format!(
-                    "the file of term {term:?} has grown from {seen} to {size} bytes after its successor had begun"
+                    "the file of term {term:?} has grown from {seen} to {size} bytes after its \
+                     successor had begun"
                 ));
             }
             world.cover("ended term");

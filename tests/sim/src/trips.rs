@@ -1,4 +1,5 @@
-//! Counts the round trips in series, the flushes and the reads of everyday jobs. The network is so slow that nothing else takes time.
+//! Counts the round trips in series, the flushes and the reads of everyday jobs. The network is so
+//! slow that nothing else takes time.
 
 mod flat_out;
 mod in_turns;
@@ -36,40 +37,82 @@ fn with_cluster(test: impl AsyncFnOnce(&World, [Fs; 3]) -> fs::Result<()>) {
 }
 
 /// The turns take `slowdown` times as long as usual.
-fn with_slowed_cluster(slowdown: u32, disk: DiskOptions, test: impl AsyncFnOnce(&World, [Fs; 3]) -> fs::Result<()>) {
+fn with_slowed_cluster(
+    slowdown: u32,
+    disk: DiskOptions,
+    test: impl AsyncFnOnce(&World, [Fs; 3]) -> fs::Result<()>,
+) {
     let ran = in_virtual_time(async {
         let usual = WorldOptions::new(1, 3);
-        let options =
-            WorldOptions { pooled: true, regions: None, has_defaults: true, slowdown, disk, disk_blocks: 1 << 20, ..usual };
+        let options = WorldOptions {
+            pooled: true,
+            regions: None,
+            has_defaults: true,
+            slowdown,
+            disk,
+            disk_blocks: 1 << 20,
+            ..usual
+        };
         let world = World::new(&options).await?;
         let one_way = ROUND_TRIP.as_micros() as u64 / 2;
-        world.net.set_options(|net| (net.delay_us, net.slow_percent) = (one_way..one_way + 1, 0));
-        test(&world, [0, 1, 2].map(|node| world.fs(node).expect("a node"))).await.map_err(|error| error.to_string())
+        world
+            .net
+            .set_options(|net| (net.delay_us, net.slow_percent) = (one_way..one_way + 1, 0));
+        test(
+            &world,
+            [0, 1, 2].map(|node| world.fs(node).expect("a node")),
+        )
+        .await
+        .map_err(|error| error.to_string())
     });
     ran.expect("a run");
 }
 
 /// How often a node has had to give up a token, for one other node or for any.
 fn hand_overs(world: &World, taker: Option<usize>) -> u64 {
-    let all = (0..world.len()).filter_map(|node| world.node(node)).flat_map(|node| node.sld().waits());
-    all.filter(|(waiter, ..)| taker.is_none_or(|taker| *waiter == world.id(taker))).map(|(.., times)| times).sum()
+    let all = (0..world.len())
+        .filter_map(|node| world.node(node))
+        .flat_map(|node| node.sld().waits());
+    all.filter(|(waiter, ..)| taker.is_none_or(|taker| *waiter == world.id(taker)))
+        .map(|(.., times)| times)
+        .sum()
 }
 
 /// Disks that need so many microseconds for each read or write, and for each flush.
 fn disks(transfer: u64, flush: u64) -> DiskOptions {
     let exactly = |time| time..time + 1;
-    DiskOptions { read_us: exactly(transfer), write_us: exactly(transfer), flush_us: exactly(flush), ..DiskOptions::default() }
+    DiskOptions {
+        read_us: exactly(transfer),
+        write_us: exactly(transfer),
+        flush_us: exactly(flush),
+        ..DiskOptions::default()
+    }
 }
 
-async fn cost(world: &World, steps: u32, job: impl Future<Output = fs::Result<()>>) -> fs::Result<Cost> {
+async fn cost(
+    world: &World,
+    steps: u32,
+    job: impl Future<Output = fs::Result<()>>,
+) -> fs::Result<Cost> {
     let counts = || {
-        let disks = (0..world.len()).filter_map(|node| world.disk(node)).map(|device| device.disk.counts());
-        disks.fold([0.0; 2], |sum, counts| [sum[0] + counts.flushes as f64 / 2.0, sum[1] + counts.reads as f64])
+        let disks = (0..world.len())
+            .filter_map(|node| world.disk(node))
+            .map(|device| device.disk.counts());
+        disks.fold([0.0; 2], |sum, counts| {
+            [
+                sum[0] + counts.flushes as f64 / 2.0,
+                sum[1] + counts.reads as f64,
+            ]
+        })
     };
     let (before, begun, steps) = (counts(), Instant::now(), f64::from(steps));
     job.await?;
     let trips = begun.elapsed().div_duration_f64(ROUND_TRIP) / steps;
-    Ok(Cost { trips, flushes: (counts()[0] - before[0]) / steps, reads: (counts()[1] - before[1]) / steps })
+    Ok(Cost {
+        trips,
+        flushes: (counts()[0] - before[0]) / steps,
+        reads: (counts()[1] - before[1]) / steps,
+    })
 }
 
 /// The cost of a step once the nodes have got used to it.
@@ -85,11 +128,22 @@ async fn usual_cost(world: &World, step: impl AsyncFn(u32) -> fs::Result<()>) ->
 }
 
 async fn make(fs: &Fs, dir: Ino, name: impl ToString, new: NewNode<'_>) -> fs::Result<Ino> {
-    Ok(fs.make(&Caller::default(), dir, name.to_string().as_bytes(), new, 0o755).await?.ino)
+    Ok(fs
+        .make(
+            &Caller::default(),
+            dir,
+            name.to_string().as_bytes(),
+            new,
+            0o755,
+        )
+        .await?
+        .ino)
 }
 
 async fn write(fs: &Fs, file: Ino, at: At, length: usize) -> fs::Result<()> {
-    fs.write(file, at, Payload::new(0, &vec![1; length]), false).await.map(drop)
+    fs.write(file, at, Payload::new(0, &vec![1; length]), false)
+        .await
+        .map(drop)
 }
 
 #[test]
@@ -98,12 +152,25 @@ fn an_fsync_takes_one_round_trip() {
         for (node, fs) in nodes.iter().enumerate() {
             let dir = make(fs, fs.root(), node, NewNode::Directory).await?;
             let log = make(fs, dir, "log", NewNode::File).await?;
-            write(fs, log, At::End, 4 << 20).await.and(fs.sync().await)?;
-            let append = async |length| write(fs, log, At::End, length).await.and(fs.fsync(log, false).await);
-            let overwrite = async |n| write(fs, log, At::Offset(u64::from(n) << 12), 4096).await.and(fs.fsync(log, true).await);
+            write(fs, log, At::End, 4 << 20)
+                .await
+                .and(fs.sync().await)?;
+            let append = async |length| {
+                write(fs, log, At::End, length)
+                    .await
+                    .and(fs.fsync(log, false).await)
+            };
+            let overwrite = async |n| {
+                write(fs, log, At::Offset(u64::from(n) << 12), 4096)
+                    .await
+                    .and(fs.fsync(log, true).await)
+            };
             let create = async |n| {
                 let file = make(fs, dir, n, NewNode::File).await?;
-                write(fs, file, At::End, 4096).await.and(fs.fsync(file, false).await).and(fs.fsync_directory(dir).await)
+                write(fs, file, At::End, 4096)
+                    .await
+                    .and(fs.fsync(file, false).await)
+                    .and(fs.fsync_directory(dir).await)
             };
             let costs = [
                 usual_cost(world, overwrite).await?,
@@ -111,7 +178,12 @@ fn an_fsync_takes_one_round_trip() {
                 usual_cost(world, async |_| append(128 << 10).await).await?,
                 usual_cost(world, create).await?,
             ];
-            assert!(costs.iter().all(|cost| cost.trips <= SLACK && cost.flushes <= SLACK), "{costs:#?}");
+            assert!(
+                costs
+                    .iter()
+                    .all(|cost| cost.trips <= SLACK && cost.flushes <= SLACK),
+                "{costs:#?}"
+            );
         }
         Ok(())
     });
@@ -120,10 +192,26 @@ fn an_fsync_takes_one_round_trip() {
 #[test]
 fn lonely_locks_take_no_round_trip() {
     with_cluster(async |world, [fs, ..]| {
-        let target = LockTarget { object: fs.root().object(), space: LockSpace::Record };
-        for (locks, _) in (0..3).filter_map(|node| world.node(node)).map(|node| node.locks()) {
+        let target = LockTarget {
+            object: fs.root().object(),
+            space: LockSpace::Record,
+        };
+        for (locks, _) in (0..3)
+            .filter_map(|node| world.node(node))
+            .map(|node| node.locks())
+        {
             let step = async |_| {
-                locks.lock(target, 1, LockRange::ALL, LockKind::Write, 1, Wait::No, Box::pin(std::future::pending())).await?;
+                locks
+                    .lock(
+                        target,
+                        1,
+                        LockRange::ALL,
+                        LockKind::Write,
+                        1,
+                        Wait::No,
+                        Box::pin(std::future::pending()),
+                    )
+                    .await?;
                 Ok(locks.unlock(target, 1, LockRange::ALL).await?)
             };
             assert_eq!(usual_cost(world, step).await?.trips, 0.0);
@@ -164,7 +252,8 @@ async fn walk(fs: &Fs, dir: Ino, program: Program) -> fs::Result<()> {
             entries.push(entry);
             true
         };
-        fs.read_directory_unnoticed(dir, cookie, &mut sink, detail).await?;
+        fs.read_directory_unnoticed(dir, cookie, &mut sink, detail)
+            .await?;
     }
     assert!([7, 42].contains(&entries.len()), "a listing is incomplete");
     for entry in &entries[2..] {
@@ -176,7 +265,9 @@ async fn walk(fs: &Fs, dir: Ino, program: Program) -> fs::Result<()> {
         }
         match (program, entry.kind) {
             (Program::Read, FileKind::File) => drop(fs.read_unnoticed(ino, 0, 8192).await?),
-            (Program::Remove, FileKind::File) => fs.unlink(&Caller::default(), dir, &entry.name).await?,
+            (Program::Remove, FileKind::File) => {
+                fs.unlink(&Caller::default(), dir, &entry.name).await?
+            }
             (Program::Remove, _) => fs.rmdir(&Caller::default(), dir, &entry.name).await?,
             _ => {}
         }
@@ -188,20 +279,35 @@ async fn walk(fs: &Fs, dir: Ino, program: Program) -> fs::Result<()> {
 fn walks_share_their_round_trips() {
     with_cluster(async |world, [maker, walker, _]| {
         for program in [Program::List, Program::Read, Program::Remove] {
-            let top = make(&maker, maker.root(), format!("{program:?}"), NewNode::Directory).await?;
+            let top = make(
+                &maker,
+                maker.root(),
+                format!("{program:?}"),
+                NewNode::Directory,
+            )
+            .await?;
             for branch in 0..5 {
                 let branch = make(&maker, top, branch, NewNode::Directory).await?;
                 for leaf in 0..5 {
                     let leaf = make(&maker, branch, leaf, NewNode::Directory).await?;
                     for file in 0..40 {
-                        write(&maker, make(&maker, leaf, file, NewNode::File).await?, At::End, 6000).await?;
+                        write(
+                            &maker,
+                            make(&maker, leaf, file, NewNode::File).await?,
+                            At::End,
+                            6000,
+                        )
+                        .await?;
                     }
                 }
             }
             maker.sync().await?;
             sleep(Duration::from_secs(5)).await;
             let cost = cost(world, 1000, walk(&walker, top, program)).await?;
-            assert!(cost.trips <= 0.2 && cost.reads <= 0.1, "{program:?}: {cost:?}");
+            assert!(
+                cost.trips <= 0.2 && cost.reads <= 0.1,
+                "{program:?}: {cost:?}"
+            );
         }
         Ok(())
     });
@@ -220,10 +326,16 @@ fn a_cold_inode_splits_no_small_listing() {
                 inodes.push(entry.ino);
                 true
             };
-            lister.read_directory_unnoticed(dir, 0, &mut sink, detail).await?;
+            lister
+                .read_directory_unnoticed(dir, 0, &mut sink, detail)
+                .await?;
             write(&maker, inodes[9], At::End, 1).await?;
         }
-        assert_eq!(inodes.len(), 10 + 2, "the second listing must end after its dots");
+        assert_eq!(
+            inodes.len(),
+            10 + 2,
+            "the second listing must end after its dots"
+        );
         Ok(())
     });
 }
@@ -232,8 +344,17 @@ fn a_cold_inode_splits_no_small_listing() {
 fn random_writes_leave_a_file_in_order() {
     const MIB: u32 = 8;
     with_cluster(async |world, [writer, reader, _]| {
-        let (file, mut rng) = (make(&writer, writer.root(), "image", NewNode::File).await?, Rng::new(1));
-        write(&writer, file, At::Offset((u64::from(MIB) << 20) - 4096), 4096).await?;
+        let (file, mut rng) = (
+            make(&writer, writer.root(), "image", NewNode::File).await?,
+            Rng::new(1),
+        );
+        write(
+            &writer,
+            file,
+            At::Offset((u64::from(MIB) << 20) - 4096),
+            4096,
+        )
+        .await?;
         let mut places: Vec<u64> = (0..u64::from(MIB) << 20).step_by(4096).collect();
         places.sort_by_cached_key(|_| rng.next_u64());
         for at in places {

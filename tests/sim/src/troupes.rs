@@ -1,8 +1,9 @@
-//! Two troupes on simulated nodes, under the faults of `resource_groups` and failures of all power. The first one calls the
-//! second one.
+//! Two troupes on simulated nodes, under the faults of `resource_groups` and failures of all power.
+//! The first one calls the second one.
 //!
 //! The callers repeat each call with its id until it has an answer. The run checks:
-//! - The replies show one order, in which each call counts once, and a void one never. So no lie has won.
+//! - The replies show one order, in which each call counts once, and a void one never. So no lie
+//!   has won.
 //! - A repeated id gets the same answer.
 //! - The second troupe has executed each nested call once.
 //! - After the leader's node has failed for good, a caller only waits.
@@ -23,7 +24,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-const FILE: &str = "[troupe.a]\ncommand = 'add'\nreplace_after = 5\n[troupe.b]\ncommand = 'add'\nreplace_after = 5";
+const FILE: &str = "[troupe.a]\ncommand = 'add'\nreplace_after = 5\n[troupe.b]\ncommand = \
+                    'add'\nreplace_after = 5";
 
 /// A reply as count, sum and note. `None` for a void call.
 type Reply = Option<[u64; 3]>;
@@ -41,22 +43,50 @@ struct Load {
     is_over: bool,
 }
 
-async fn call(services: &Arc<Services>, troupe: &str, id: &str, line: &str) -> Result<Reply, String> {
+async fn call(
+    services: &Arc<Services>,
+    troupe: &str,
+    id: &str,
+    line: &str,
+) -> Result<Reply, String> {
     let (answers, mut inbox) = mpsc::channel(100_000);
-    match services.carry_out(Order::Call(troupe.parse()?, Call::new(Some(id.as_bytes()), line.as_bytes())?), &answers).await {
+    match services
+        .carry_out(
+            Order::Call(
+                troupe.parse()?,
+                Call::new(Some(id.as_bytes()), line.as_bytes())?,
+            ),
+            &answers,
+        )
+        .await
+    {
         Err(failure) if failure.message.contains("is void") => Ok(None),
         Err(failure) => Err(failure.message),
         Ok(_) => loop {
-            if let Answer::Output { bytes } = inbox.try_recv().map_err(|_| "the call has no output")? {
-                let numbers = Vec::from_iter(bytes.split_whitespace().filter_map(|word| word.parse().ok()));
-                return numbers.try_into().map(Some).map_err(|_| format!("{bytes:?} is no reply"));
+            if let Answer::Output { bytes } =
+                inbox.try_recv().map_err(|_| "the call has no output")?
+            {
+                let numbers = Vec::from_iter(
+                    bytes
+                        .split_whitespace()
+                        .filter_map(|word| word.parse().ok()),
+                );
+                return numbers
+                    .try_into()
+                    .map(Some)
+                    .map_err(|_| format!("{bytes:?} is no reply"));
             }
         },
     }
 }
 
 async fn repeat(services: &Arc<Services>, load: &Mutex<Load>, id: usize) -> Result<(), String> {
-    let line = load.lock().calls.get(id).map(|made| format!("{} {}", made.verb, made.number)).unwrap_or_default();
+    let line = load
+        .lock()
+        .calls
+        .get(id)
+        .map(|made| format!("{} {}", made.verb, made.number))
+        .unwrap_or_default();
     let reply = call(services, "a", &id.to_string(), &line).await?;
     load.lock().calls[id].answers.push(reply);
     Ok(())
@@ -72,8 +102,16 @@ async fn caller(services: Arc<Services>, load: Arc<Mutex<Load>>, mut rng: Rng) {
                 calls.len() - 1 - rng.below(calls.len().min(9) as u64) as usize
             }
             Load { calls, verbs, .. } => {
-                let verb = rng.pick(verbs).copied().filter(|_| rng.percent(15)).unwrap_or("add");
-                calls.push(Made { verb, number: 1 + rng.below(1_000_000), answers: Vec::new() });
+                let verb = rng
+                    .pick(verbs)
+                    .copied()
+                    .filter(|_| rng.percent(15))
+                    .unwrap_or("add");
+                calls.push(Made {
+                    verb,
+                    number: 1 + rng.below(1_000_000),
+                    answers: Vec::new(),
+                });
                 calls.len() - 1
             }
         };
@@ -98,14 +136,25 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
         has_criu: rng.percent(60) || run.world.planted == Some(Planted::HollowImages),
         liar: rng.percent(40).then_some(0),
     };
-    let verbs = if traits.liar.is_some() { vec!["die", "pass"] } else { vec!["die", "pass", "toss"] };
+    let verbs = if traits.liar.is_some() {
+        vec!["die", "pass"]
+    } else {
+        vec!["die", "pass", "toss"]
+    };
     run.floor.lock().traits = traits;
     run.attach_all();
     run.order(0, apply_all(FILE)).await?;
-    let load = Arc::new(Mutex::new(Load { verbs, ..Load::default() }));
+    let load = Arc::new(Mutex::new(Load {
+        verbs,
+        ..Load::default()
+    }));
     let shared = load.clone();
-    run.on_attach = Box::new(move |node, services| node.spawn(caller(services.clone(), shared.clone(), rng.fork())));
-    for (node, services) in (0..run.world.len()).filter_map(|node| run.world.node(node).zip(run.services[node].clone())) {
+    run.on_attach = Box::new(move |node, services| {
+        node.spawn(caller(services.clone(), shared.clone(), rng.fork()))
+    });
+    for (node, services) in
+        (0..run.world.len()).filter_map(|node| run.world.node(node).zip(run.services[node].clone()))
+    {
         (run.on_attach)(&node, &services);
     }
     run.disturb(steps, has_faults, Run::toggle_standby).await?;
@@ -125,8 +174,12 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
         }
     }
     let leader = until_whole(&services, traits).await?;
-    run.world.until("all copies are in sync", World::in_sync).await?;
-    let services = run.services[(leader + 1) % run.world.len()].clone().ok_or("a node is down")?;
+    run.world
+        .until("all copies are in sync", World::in_sync)
+        .await?;
+    let services = run.services[(leader + 1) % run.world.len()]
+        .clone()
+        .ok_or("a node is down")?;
     if traits.liar.is_none() {
         run.lose(leader);
     }
@@ -134,23 +187,37 @@ async fn all(run: &mut Run<'_>, steps: usize, has_faults: bool) -> Result<(), St
     for troupe in ["a", "b"] {
         let reply = timeout(FAIL_OVER_MAX, call(&services, troupe, "last", "add 0")).await;
         last.push(
-            reply.map_err(|_| format!("troupe {troupe} does not survive n{}", leader + 1))??.ok_or("the last call is void")?,
+            reply
+                .map_err(|_| format!("troupe {troupe} does not survive n{}", leader + 1))??
+                .ok_or("the last call is void")?,
         );
     }
     *run.world.coverage.entry("troupe call").or_default() += count as u64;
     check(&load.lock().calls, last[0], last[1])
 }
 
-/// Waits until the members are current, except those of a liar. Returns the node of the first leader.
+/// Waits until the members are current, except those of a liar. Returns the node of the first
+/// leader.
 async fn until_whole(services: &Arc<Services>, traits: Traits) -> Result<usize, String> {
     let (began, least) = (Instant::now(), if traits.liar.is_some() { 2 } else { 3 });
     loop {
         let said = services.overview().await.services;
-        let is_whole =
-            said.iter().all(|troupe| troupe.members.iter().filter(|member| member.state == Standing::Current).count() >= least);
-        match said.first().and_then(|troupe| troupe.node.as_ref()?[1..].parse::<usize>().ok()) {
+        let is_whole = said.iter().all(|troupe| {
+            troupe
+                .members
+                .iter()
+                .filter(|member| member.state == Standing::Current)
+                .count()
+                >= least
+        });
+        match said
+            .first()
+            .and_then(|troupe| troupe.node.as_ref()?[1..].parse::<usize>().ok())
+        {
             Some(number) if is_whole => return Ok(number - 1),
-            _ if began.elapsed() > 2 * RETURN_MAX => return Err(format!("the troupes stay degraded: {said:#?}")),
+            _ if began.elapsed() > 2 * RETURN_MAX => {
+                return Err(format!("the troupes stay degraded: {said:#?}"));
+            }
             _ => sleep(Duration::from_millis(300)).await,
         }
     }
@@ -158,16 +225,35 @@ async fn until_whole(services: &Arc<Services>, traits: Traits) -> Result<usize, 
 
 fn check(calls: &[Made], last: [u64; 3], last_of_b: [u64; 3]) -> Result<(), String> {
     let (mut order, mut passed) = (Vec::new(), (0, 0));
-    for (id, Made { verb, number, answers }) in calls.iter().enumerate() {
-        match (answers.iter().all(|answer| *answer == answers[0]), answers[0], *verb) {
+    for (
+        id,
+        Made {
+            verb,
+            number,
+            answers,
+        },
+    ) in calls.iter().enumerate()
+    {
+        match (
+            answers.iter().all(|answer| *answer == answers[0]),
+            answers[0],
+            *verb,
+        ) {
             (false, ..) => return Err(format!("call {id} has the answers {answers:?}")),
             (_, Some(_), "die") | (_, None, "add" | "pass") => {
-                return Err(format!("call {id}, {verb}, has the answer {:?}", answers[0]));
+                return Err(format!(
+                    "call {id}, {verb}, has the answer {:?}",
+                    answers[0]
+                ));
             }
             (_, Some([count, sum, note]), verb) => {
                 order.push((count, sum, *number));
                 // A nested call that has timed out may have had its effect.
-                passed = if verb == "pass" { (passed.0 + note * number, passed.1 + number) } else { passed };
+                passed = if verb == "pass" {
+                    (passed.0 + note * number, passed.1 + number)
+                } else {
+                    passed
+                };
             }
             _ => {}
         }
@@ -178,12 +264,17 @@ fn check(calls: &[Made], last: [u64; 3], last_of_b: [u64; 3]) -> Result<(), Stri
     for (count, sum, number) in order {
         expected = (expected.0 + 1, expected.1 + number);
         if (count, sum) != expected {
-            return Err(format!("a reply has the count and the sum {:?} instead of {expected:?}", (count, sum)));
+            return Err(format!(
+                "a reply has the count and the sum {:?} instead of {expected:?}",
+                (count, sum)
+            ));
         }
     }
     if (passed.0..=passed.1).contains(&last_of_b[1]) {
         Ok(())
     } else {
-        Err(format!("troupe b has {last_of_b:?}, after calls of {passed:?}"))
+        Err(format!(
+            "troupe b has {last_of_b:?}, after calls of {passed:?}"
+        ))
     }
 }

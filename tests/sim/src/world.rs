@@ -1,10 +1,12 @@
-//! A simulated cluster: its nodes with their disks, clocks and stores, and the faults that can hit them.
+//! A simulated cluster: its nodes with their disks, clocks and stores, and the faults that can hit
+//! them.
 //!
-//! The nodes run the product's own code, from Raft up to the [`node::Node`] with its upkeep. Only the parts below are simulated: network,
-//! clocks, disks, and the small store of each node, which is durable at once.
+//! The nodes run the product's own code, from Raft up to the [`node::Node`] with its upkeep. Only
+//! the parts below are simulated: network, clocks, disks, and the small store of each node, which
+//! is durable at once.
 //!
-//! Excludes: workloads (`exact`, `concurrent`, `linear`), the checks at the end of a run (`checks`), and permanent changes
-//! (`moves`).
+//! Excludes: workloads (`exact`, `concurrent`, `linear`), the checks at the end of a run
+//! (`checks`), and permanent changes (`moves`).
 
 use super::Planted;
 use super::bay::{Bay, CLUSTER, Device};
@@ -56,7 +58,8 @@ pub struct WorldOptions {
     pub regions: Option<u64>,
     /// Whether the nodes have the default cache and the automatic collector.
     pub has_defaults: bool,
-    /// The factor by which time slices and other short waits for tokens are longer, to match a slow network.
+    /// The factor by which time slices and other short waits for tokens are longer, to match a slow
+    /// network.
     pub slowdown: u32,
     /// The feature level of the first node's program, until that node restarts.
     pub level: Level,
@@ -72,8 +75,14 @@ impl WorldOptions {
             nodes,
             copies: nodes.min(2) as u8,
             disk_blocks: 72 * 1024,
-            net: NetOptions { power_switch: power_switch.clone(), ..NetOptions::default() },
-            disk: DiskOptions { power_switch, ..DiskOptions::default() },
+            net: NetOptions {
+                power_switch: power_switch.clone(),
+                ..NetOptions::default()
+            },
+            disk: DiskOptions {
+                power_switch,
+                ..DiskOptions::default()
+            },
             planted: None,
             pooled: false,
             // This leaves space for the copies of a leaving node.
@@ -128,11 +137,13 @@ pub struct World {
     disk: DiskOptions,
     /// Whether any command could have moved copies.
     pub(super) has_moved: bool,
-    /// The newest configuration when the last process ended. A node that starts first may know only an older one.
+    /// The newest configuration when the last process ended. A node that starts first may know only
+    /// an older one.
     last_known: Arc<Config>,
 }
 
-/// A pooled file system and its disks are this many times as large, so that some mirrors stay empty.
+/// A pooled file system and its disks are this many times as large, so that some mirrors stay
+/// empty.
 pub(super) const POOL_FACTOR: u64 = 3;
 
 /// The name of the file system.
@@ -142,7 +153,8 @@ pub(super) const FS_NAME: &str = "fs";
 pub const PATIENCE: Duration = Duration::from_secs(300);
 
 impl World {
-    /// Creates a cluster with all nodes up and an empty file system, which is mounted on all of them.
+    /// Creates a cluster with all nodes up and an empty file system, which is mounted on all of
+    /// them.
     ///
     /// # Errors
     /// If that fails. The message says why.
@@ -170,7 +182,11 @@ impl World {
             world.nodes.push(machine);
         }
         if options.planted == Some(Planted::MissedWrites) {
-            world.nodes[0].bay.all().iter().for_each(|device| device.disk.inject(Fault::LosesWrites(100)));
+            world.nodes[0]
+                .bay
+                .all()
+                .iter()
+                .for_each(|device| device.disk.inject(Fault::LosesWrites(100)));
         }
         *world.nodes[0].host.level.lock() = options.level;
         world.bootstrap(options).await?;
@@ -179,41 +195,90 @@ impl World {
 
     async fn bootstrap(&mut self, options: &WorldOptions) -> Result<(), String> {
         let mut config = Config::default();
-        config.apply(&Command::Init { cluster: CLUSTER, name: "sim".into() });
-        config.apply(&Command::NodeJoin { name: "n1".into(), addr: "sim:1".into() });
-        config.apply(&Command::SetVoter { node: self.id(0), voter: true });
-        self.nodes[0].store.save(bootstrap(config, self.id(0))).await.map_err(|e| e.to_string())?;
+        config.apply(&Command::Init {
+            cluster: CLUSTER,
+            name: "sim".into(),
+        });
+        config.apply(&Command::NodeJoin {
+            name: "n1".into(),
+            addr: "sim:1".into(),
+        });
+        config.apply(&Command::SetVoter {
+            node: self.id(0),
+            voter: true,
+        });
+        self.nodes[0]
+            .store
+            .save(bootstrap(config, self.id(0)))
+            .await
+            .map_err(|e| e.to_string())?;
         self.start_cluster(0)?;
-        self.until("n1 is up", |w| w.view(0).is_some_and(|v| v.member)).await?;
+        self.until("n1 is up", |w| w.view(0).is_some_and(|v| v.member))
+            .await?;
         for node in 1..options.nodes {
             let n = node + 1;
-            self.propose(Command::NodeJoin { name: format!("n{n}"), addr: format!("sim:{n}") }).await?;
+            self.propose(Command::NodeJoin {
+                name: format!("n{n}"),
+                addr: format!("sim:{n}"),
+            })
+            .await?;
             self.start_cluster(node)?;
         }
         let count = options.nodes;
-        self.until("all nodes are up", |w| w.view(0).is_some_and(|v| v.config.up().len() == count)).await?;
+        self.until("all nodes are up", |w| {
+            w.view(0).is_some_and(|v| v.config.up().len() == count)
+        })
+        .await?;
         for node in 0..count {
             self.start_stack(node).await?;
         }
         self.recovered().await?;
-        self.until("the first node knows all disks", |w| w.view(0).is_some_and(|v| v.config.disks.len() == count)).await?;
-        let bytes = options.regions.map(|regions| regions * u64::from(mirror::REGION_BLOCKS) * cluster::BLOCK_SIZE as u64);
-        let space = if options.pooled { Space::Pooled(bytes) } else { Space::Reserved(bytes) };
-        let made =
-            tokio::time::timeout(PATIENCE, self.node(0).ok_or("n1 is down")?.mkfs(FS_NAME, options.copies, space, None)).await;
-        made.map_err(|_| "mkfs does not finish")?.map_err(|e| e.message)?;
+        self.until("the first node knows all disks", |w| {
+            w.view(0).is_some_and(|v| v.config.disks.len() == count)
+        })
+        .await?;
+        let bytes = options
+            .regions
+            .map(|regions| regions * u64::from(mirror::REGION_BLOCKS) * cluster::BLOCK_SIZE as u64);
+        let space = if options.pooled {
+            Space::Pooled(bytes)
+        } else {
+            Space::Reserved(bytes)
+        };
+        let made = tokio::time::timeout(
+            PATIENCE,
+            self.node(0)
+                .ok_or("n1 is down")?
+                .mkfs(FS_NAME, options.copies, space, None),
+        )
+        .await;
+        made.map_err(|_| "mkfs does not finish")?
+            .map_err(|e| e.message)?;
         self.settled().await
     }
 
     pub(super) async fn propose(&self, command: Command) -> Result<Applied, String> {
-        self.try_propose(command.clone()).await.map_err(|e| format!("{command:?}: {e}"))
+        self.try_propose(command.clone())
+            .await
+            .map_err(|e| format!("{command:?}: {e}"))
     }
 
-    /// Proposes a command on a node with a lease if there is one, and otherwise on any running node.
+    /// Proposes a command on a node with a lease if there is one, and otherwise on any running
+    /// node.
     pub(super) async fn try_propose(&self, command: Command) -> Result<Applied, ProposeError> {
-        let running = || self.nodes.iter().filter_map(|n| n.process.as_ref()).map(|p| &p.cluster);
-        let cluster = running().find(|cluster| cluster.lease_valid()).or_else(|| running().next());
-        cluster.ok_or(ProposeError::Unavailable)?.propose(command).await
+        let running = || {
+            self.nodes
+                .iter()
+                .filter_map(|n| n.process.as_ref())
+                .map(|p| &p.cluster)
+        };
+        let cluster = running()
+            .find(|cluster| cluster.lease_valid())
+            .or_else(|| running().next());
+        cluster
+            .ok_or(ProposeError::Unavailable)?
+            .propose(command)
+            .await
     }
 
     fn start_cluster(&mut self, node: usize) -> Result<(), String> {
@@ -227,23 +292,38 @@ impl World {
             peers: n.member_list.nodes.clone(),
             store: Arc::clone(&n.store) as Arc<dyn Store>,
             disks: OnDisks::default(),
-            transport: super::planted::transport(self.planted, self.net.endpoint(n.id, Incarnation(n.lives))),
+            transport: super::planted::transport(
+                self.planted,
+                self.net.endpoint(n.id, Incarnation(n.lives)),
+            ),
             clock: Arc::new(n.clock.clone()),
             seed,
             timing: Timing::quick(),
         })
         .map_err(|e| e.to_string())?;
-        n.process = Some(Process { cluster, stack: None });
+        n.process = Some(Process {
+            cluster,
+            stack: None,
+        });
         Ok(())
     }
 
     fn newest(&self) -> Arc<Config> {
-        self.config().filter(|config| config.revision() >= self.last_known.revision()).unwrap_or_else(|| self.last_known.clone())
+        self.config()
+            .filter(|config| config.revision() >= self.last_known.revision())
+            .unwrap_or_else(|| self.last_known.clone())
     }
 
     async fn start_stack(&mut self, node: usize) -> Result<(), String> {
         let (planted, has_defaults, newest) = (self.planted, self.has_defaults, self.newest());
-        let Machine { process: Some(process), bay, host, saved_locks, .. } = &mut self.nodes[node] else {
+        let Machine {
+            process: Some(process),
+            bay,
+            host,
+            saved_locks,
+            ..
+        } = &mut self.nodes[node]
+        else {
             return Err("the node is down".into());
         };
         let options = StackOptions {
@@ -257,7 +337,11 @@ impl World {
             slowdown: self.slowdown,
             saved_locks: std::mem::take(saved_locks),
         };
-        process.stack = Some(Stack::start(options).await.map_err(|e| format!("n{}: {e}", node + 1))?);
+        process.stack = Some(
+            Stack::start(options)
+                .await
+                .map_err(|e| format!("n{}: {e}", node + 1))?,
+        );
         Ok(())
     }
 
@@ -342,7 +426,12 @@ impl World {
     /// The sets of voters, as the leader knows them. A decision needs a majority of each.
     pub(super) fn quorums(&self) -> Option<Vec<Quorum>> {
         let leads = |p: &&Process| p.cluster.leader() == Some(p.cluster.local());
-        self.nodes.iter().filter_map(|n| n.process.as_ref()).filter(leads).map(|p| p.cluster.quorums()).next_back()
+        self.nodes
+            .iter()
+            .filter_map(|n| n.process.as_ref())
+            .filter(leads)
+            .map(|p| p.cluster.quorums())
+            .next_back()
     }
 
     /// Breaks the session of two nodes.
@@ -360,7 +449,10 @@ impl World {
     /// A node's layers, if they run.
     #[must_use]
     pub fn stack(&self, node: usize) -> Option<&Stack> {
-        self.nodes[node].process.as_ref().and_then(|p| p.stack.as_ref())
+        self.nodes[node]
+            .process
+            .as_ref()
+            .and_then(|p| p.stack.as_ref())
     }
 
     /// The product's node, if it runs.
@@ -372,14 +464,23 @@ impl World {
     /// A node's view of the cluster, if the node runs.
     #[must_use]
     pub fn view(&self, node: usize) -> Option<Arc<cluster::View>> {
-        self.nodes[node].process.as_ref().map(|p| p.cluster.view().borrow().clone())
+        self.nodes[node]
+            .process
+            .as_ref()
+            .map(|p| p.cluster.view().borrow().clone())
     }
 
     /// Number of copies of each block.
     #[must_use]
     pub fn copies(&self) -> usize {
         let view = (0..self.len()).find_map(|n| self.view(n));
-        view.and_then(|v| v.config.filesystems.get(&self.fs).map(|f| usize::from(f.copies))).unwrap_or(1)
+        view.and_then(|v| {
+            v.config
+                .filesystems
+                .get(&self.fs)
+                .map(|f| usize::from(f.copies))
+        })
+        .unwrap_or(1)
     }
 
     /// Waits for a condition.
@@ -390,15 +491,19 @@ impl World {
         let start = tokio::time::Instant::now();
         while !done(self) {
             if start.elapsed() > PATIENCE {
-                return Err(format!("no progress: '{what}' is still false after {PATIENCE:?}\n{}", self.dump()));
+                return Err(format!(
+                    "no progress: '{what}' is still false after {PATIENCE:?}\n{}",
+                    self.dump()
+                ));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
     }
 
-    /// Waits until the running nodes have recovered the same epoch and hold leases. Then mounts the file system where it is
-    /// not mounted. Skips that if all current copies of something are away, because a mount would have to wait for them.
+    /// Waits until the running nodes have recovered the same epoch and hold leases. Then mounts the
+    /// file system where it is not mounted. Skips that if all current copies of something are away,
+    /// because a mount would have to wait for them.
     ///
     /// # Errors
     /// If that does not happen.
@@ -409,62 +514,111 @@ impl World {
             return Ok(());
         }
         for (index, node) in self.nodes.iter_mut().enumerate() {
-            if let Some(Process { stack: Some(stack), .. }) = &mut node.process {
-                stack.mount().await.map_err(|e| format!("n{}: {e}", index + 1))?;
+            if let Some(Process {
+                stack: Some(stack), ..
+            }) = &mut node.process
+            {
+                stack
+                    .mount()
+                    .await
+                    .map_err(|e| format!("n{}: {e}", index + 1))?;
             }
         }
         Ok(())
     }
 
-    /// Waits for the recovery. A node that was removed joins again with an empty disk, as its administrator would do it.
+    /// Waits for the recovery. A node that was removed joins again with an empty disk, as its
+    /// administrator would do it.
     async fn recovered(&mut self) -> Result<(), String> {
         loop {
-            self.until("the running nodes have recovered", |w| w.ghost().is_some() || w.is_settled()).await?;
-            let Some(node) = self.ghost() else { return Ok(()) };
+            self.until("the running nodes have recovered", |w| {
+                w.ghost().is_some() || w.is_settled()
+            })
+            .await?;
+            let Some(node) = self.ghost() else {
+                return Ok(());
+            };
             self.cover("removed node came back");
             self.kill(node);
             Box::pin(self.join(node)).await?;
         }
     }
 
-    /// Whether the running nodes have recovered the same epoch, hold leases, and serve their disks. All designated voters
-    /// must also vote, because until then the cluster depends more on single nodes.
+    /// Whether the running nodes have recovered the same epoch, hold leases, and serve their disks.
+    /// All designated voters must also vote, because until then the cluster depends more on single
+    /// nodes.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let running: Vec<_> = self.nodes.iter().filter_map(|n| n.process.as_ref()).collect();
-        let views: Vec<_> = running.iter().map(|p| p.cluster.view().borrow().clone()).collect();
+        let running: Vec<_> = self
+            .nodes
+            .iter()
+            .filter_map(|n| n.process.as_ref())
+            .collect();
+        let views: Vec<_> = running
+            .iter()
+            .map(|p| p.cluster.view().borrow().clone())
+            .collect();
         views.iter().all(|v| {
-            v.member && v.config.up().len() == running.len() && v.epoch() == views[0].epoch() && v.recovered == Layer::Fs
+            v.member
+                && v.config.up().len() == running.len()
+                && v.epoch() == views[0].epoch()
+                && v.recovered == Layer::Fs
         }) && running.iter().all(|p| p.cluster.lease_valid())
-            && views.first().is_none_or(|view| self.disks_serve(&view.config) && self.is_voting(&view.config))
+            && views
+                .first()
+                .is_none_or(|view| self.disks_serve(&view.config) && self.is_voting(&view.config))
     }
 
     fn disks_serve(&self, config: &Config) -> bool {
         let is_there = |node: &Machine, device: &Device| {
             let id = device.id(config);
-            config.retired.contains(&device.uuid) || id.is_some_and(|id| config.serves(id) && config.node_of(id) == Some(node.id))
+            config.retired.contains(&device.uuid)
+                || id.is_some_and(|id| config.serves(id) && config.node_of(id) == Some(node.id))
         };
-        self.nodes.iter().filter(|n| n.process.is_some()).all(|n| n.bay.all().iter().all(|device| is_there(n, device)))
+        self.nodes
+            .iter()
+            .filter(|n| n.process.is_some())
+            .all(|n| n.bay.all().iter().all(|device| is_there(n, device)))
     }
 
     pub(super) fn is_voting(&self, config: &Config) -> bool {
         // A leaving node votes until it is empty.
-        let staying = || config.nodes.iter().filter(|(id, n)| !n.leaving || config.has_copies(**id)).map(|(_, n)| n);
-        let voters: Quorum = config.nodes.iter().filter(|(_, n)| n.voter).map(|(id, _)| *id).collect();
+        let staying = || {
+            config
+                .nodes
+                .iter()
+                .filter(|(id, n)| !n.leaving || config.has_copies(**id))
+                .map(|(_, n)| n)
+        };
+        let voters: Quorum = config
+            .nodes
+            .iter()
+            .filter(|(_, n)| n.voter)
+            .map(|(id, _)| *id)
+            .collect();
         let count = staying().filter(|n| n.voter).count();
-        count == voters_of(config, count.max(staying().filter(|n| n.up).count())) && self.quorums() == Some(vec![voters])
+        count == voters_of(config, count.max(staying().filter(|n| n.up).count()))
+            && self.quorums() == Some(vec![voters])
     }
 
-    /// Whether everything has an in-sync copy on a node that is up. (The last in-sync copy stays in sync when its node dies.
-    /// Other copies have missed writes, and are useless until it comes back.)
+    /// Whether everything has an in-sync copy on a node that is up. (The last in-sync copy stays in
+    /// sync when its node dies. Other copies have missed writes, and are useless until it comes
+    /// back.)
     #[must_use]
     pub fn is_available(&self) -> bool {
-        let Some(view) = (0..self.len()).find_map(|n| self.view(n)) else { return false };
+        let Some(view) = (0..self.len()).find_map(|n| self.view(n)) else {
+            return false;
+        };
         let up = view.config.up();
         let node_of = |disk| view.config.disks.get(&disk).map(|d| d.node);
         view.config.mirrors.values().all(|mirror| {
-            let in_sync = mirror.members.iter().filter(|m| m.state == MemberState::InSync);
-            in_sync.filter_map(|m| node_of(m.disk)).any(|node| up.contains(&node))
+            let in_sync = mirror
+                .members
+                .iter()
+                .filter(|m| m.state == MemberState::InSync);
+            in_sync
+                .filter_map(|m| node_of(m.disk))
+                .any(|node| up.contains(&node))
         })
     }
 
@@ -482,7 +636,11 @@ impl World {
         self.cover("kill");
         tracing::info!("fault: kill n{}", node + 1);
         self.end(node, false);
-        self.nodes[node].bay.all().iter().for_each(|device| device.disk.process_died());
+        self.nodes[node]
+            .bay
+            .all()
+            .iter()
+            .for_each(|device| device.disk.process_died());
     }
 
     /// Cuts a node's power silently. Data that its disk had not flushed may be lost.
@@ -518,7 +676,8 @@ impl World {
         }
     }
 
-    /// Starts a node that is down. [`World::settled`] mounts its file system after the cluster has recovered.
+    /// Starts a node that is down. [`World::settled`] mounts its file system after the cluster has
+    /// recovered.
     ///
     /// # Errors
     /// If the node cannot start, for example because its disk has unexpected damage.
@@ -536,24 +695,50 @@ impl World {
         self.start_stack(node).await
     }
 
-    /// Replaces the store of a node that is down by a backup, if its disks reveal that. Otherwise the node loses its store. Does
-    /// nothing if the other nodes need its vote.
+    /// Replaces the store of a node that is down by a backup, if its disks reveal that. Otherwise
+    /// the node loses its store. Does nothing if the other nodes need its vote.
     pub(super) async fn spoil_store(&mut self, node: usize) {
-        let Some(config) = self.config().filter(|config| self.is_voting(config) && self.is_spare(node, None)) else { return };
+        let Some(config) = self
+            .config()
+            .filter(|config| self.is_voting(config) && self.is_spare(node, None))
+        else {
+            return;
+        };
         let n = &mut self.nodes[node];
         let mut seen = Epoch(0);
         for device in n.bay.all() {
-            seen = seen.max(read_label(&device.disk).await.map_or(Epoch(0), |label| label.epoch));
+            seen = seen.max(
+                read_label(&device.disk)
+                    .await
+                    .map_or(Epoch(0), |label| label.epoch),
+            );
         }
         let is_old = newest(&n.backup).is_ok_and(|old| is_outdated(&old, n.id, seen));
-        // The daemon takes the new incarnation from the wall clock, which is far above all earlier ones.
+        // The daemon takes the new incarnation from the wall clock, which is far above all earlier
+        // ones.
         n.lives += 10_000;
-        let empty = Saved { memory: n.lives as u32, incarnation: Incarnation(n.lives), ..Saved::default() };
+        let empty = Saved {
+            memory: n.lives as u32,
+            incarnation: Incarnation(n.lives),
+            ..Saved::default()
+        };
         let keeps_backup = is_old && self.planted == Some(Planted::OldVotes);
-        n.store = Arc::new(MemoryStore::with(if keeps_backup { n.backup.clone() } else { empty }));
+        n.store = Arc::new(MemoryStore::with(if keeps_backup {
+            n.backup.clone()
+        } else {
+            empty
+        }));
         n.member_list = MemberList::from(&*config);
-        tracing::info!("fault: the store of n{} is {}", node + 1, if is_old { "set back" } else { "lost" });
-        self.cover(if is_old { "store rolled back" } else { "store lost" });
+        tracing::info!(
+            "fault: the store of n{} is {}",
+            node + 1,
+            if is_old { "set back" } else { "lost" }
+        );
+        self.cover(if is_old {
+            "store rolled back"
+        } else {
+            "store lost"
+        });
     }
 
     /// Stops a node cleanly. Its changes are durable, and its disk needs no replay.
@@ -568,7 +753,11 @@ impl World {
             closed.map_err(|_| format!("n{} does not stop", node + 1))?;
         }
         self.end(node, false);
-        self.nodes[node].bay.all().iter().for_each(|device| device.disk.process_died());
+        self.nodes[node]
+            .bay
+            .all()
+            .iter()
+            .for_each(|device| device.disk.process_died());
         Ok(())
     }
 
@@ -579,7 +768,11 @@ impl World {
     pub async fn end_for_restart(&mut self, node: usize) -> Result<(), String> {
         self.cover("announced restart");
         if let Some(running) = self.node(node) {
-            let announced = tokio::time::timeout(PATIENCE, running.announce(Notice::Restarting(self.id(node)))).await;
+            let announced = tokio::time::timeout(
+                PATIENCE,
+                running.announce(Notice::Restarting(self.id(node))),
+            )
+            .await;
             announced.map_err(|_| format!("n{} cannot announce its restart", node + 1))?;
         }
         self.kill(node);
@@ -596,13 +789,22 @@ impl World {
 
     /// Waits until the others have declared a node dead.
     pub(super) async fn declared_dead(&self, node: usize) -> Result<(), String> {
-        self.until("a node is declared dead", |w| w.config().is_some_and(|config| !config.up().contains(&w.id(node)))).await
+        self.until("a node is declared dead", |w| {
+            w.config()
+                .is_some_and(|config| !config.up().contains(&w.id(node)))
+        })
+        .await
     }
 
     /// Like `settled`, and waits until each node that was absent has kept or dropped its changes.
     pub(super) async fn returned(&mut self) -> Result<(), String> {
         self.settled().await?;
-        self.until("all returns have ended", |w| (0..w.len()).filter_map(|node| w.stack(node)).all(Stack::serves)).await
+        self.until("all returns have ended", |w| {
+            (0..w.len())
+                .filter_map(|node| w.stack(node))
+                .all(Stack::serves)
+        })
+        .await
     }
 
     /// Cuts one direction between two nodes.
@@ -633,13 +835,23 @@ impl World {
                 .config
                 .mirrors
                 .iter()
-                .flat_map(|(id, m)| m.members.iter().map(move |c| format!("{id}/{}={:?}", c.disk, c.state)))
+                .flat_map(|(id, m)| {
+                    m.members
+                        .iter()
+                        .map(move |c| format!("{id}/{}={:?}", c.disk, c.state))
+                })
                 .filter(|c| !c.ends_with("InSync"))
                 .collect();
             let place = |id: DiskId| view.config.node_of(id).filter(|_| view.config.serves(id));
-            let disks: Vec<_> = node.bay.all().iter().map(|device| device.id(&view.config).map(|id| (id, place(id)))).collect();
+            let disks: Vec<_> = node
+                .bay
+                .all()
+                .iter()
+                .map(|device| device.id(&view.config).map(|id| (id, place(id))))
+                .collect();
             text.push_str(&format!(
-                "n{}: {} member={} recovered={:?} up={:?} leader={:?} lease={} not in sync: {} disks: {disks:?}\n    {}\n",
+                "n{}: {} member={} recovered={:?} up={:?} leader={:?} lease={} not in sync: {} \
+                 disks: {disks:?}\n    {}\n",
                 index + 1,
                 view.epoch(),
                 view.member,
@@ -648,7 +860,10 @@ impl World {
                 process.cluster.leader(),
                 process.cluster.lease_valid(),
                 copies.join(" "),
-                process.stack.as_ref().map_or_else(|| "layers down".into(), Stack::dump),
+                process
+                    .stack
+                    .as_ref()
+                    .map_or_else(|| "layers down".into(), Stack::dump),
             ));
         }
         text + &format!("voters {:?}\n", self.quorums())
@@ -659,7 +874,10 @@ impl Machine {
     /// Creates a machine in which no node has run yet.
     pub(super) fn new(id: NodeId, bay: Arc<Bay>, rng: &mut Rng) -> Machine {
         // Clocks start at any value, and their speeds differ by a few hundred ppm.
-        let clock = LeaseClock::new(rng.below(1_000_000) * 1_000_000_000, rng.below(400) as i64 - 200);
+        let clock = LeaseClock::new(
+            rng.below(1_000_000) * 1_000_000_000,
+            rng.below(400) as i64 - 200,
+        );
         let host = Arc::new(SimHost::new(rng.fork()));
         host.wall.set(rng.below(20) as i64);
         Machine {

@@ -1,5 +1,6 @@
-//! `pulsar`: every Pulsar command in one multi-call binary. The program name selects the command (`pulsard`, `mkfs.pulsarfs`,
-//! `mount.pulsarfs`, `fsck.pulsarfs`, usually links to it). Otherwise the first argument does.
+//! `pulsar`: every Pulsar command in one multi-call binary. The program name selects the command
+//! (`pulsard`, `mkfs.pulsarfs`, `mount.pulsarfs`, `fsck.pulsarfs`, usually links to it). Otherwise
+//! the first argument does.
 
 /// See `tools::Allocator`.
 #[global_allocator]

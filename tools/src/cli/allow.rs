@@ -16,7 +16,8 @@ use std::io::IsTerminal;
 
 #[derive(Debug, Args)]
 pub(super) struct AllowArgs {
-    /// Replace the list of the users as whom this node runs services. root includes all others, and addresses and units [default: only show them]
+    /// Replace the list of the users as whom this node runs services. root includes all others, and
+    /// addresses and units [default: only show them]
     #[arg(value_name = "USER", value_parser = user, value_delimiter = ',', conflicts_with_all = ["add", "remove"])]
     users: Vec<String>,
     /// Add these users to the list
@@ -39,8 +40,12 @@ impl AllowArgs {
         if self.add.is_empty() && self.remove.is_empty() {
             return (self.none || !self.users.is_empty()).then(|| self.users.clone());
         }
-        let mut list =
-            Vec::from_iter(before.iter().filter(|user| self.remove.iter().all(|other| other.trim() != *user)).cloned());
+        let mut list = Vec::from_iter(
+            before
+                .iter()
+                .filter(|user| self.remove.iter().all(|other| other.trim() != *user))
+                .cloned(),
+        );
         for user in &self.add {
             if !list.contains(user) {
                 list.push(user.clone());
@@ -52,13 +57,20 @@ impl AllowArgs {
 
 /// Names all that would stop on this node with the new list.
 fn ending(place: &Place, node: &str, list: &[String]) -> Outcome<Vec<String>> {
-    match place.client()?.try_call(Request::Services(Order::TryConsent(list.into())), CHANGE) {
+    match place
+        .client()?
+        .try_call(Request::Services(Order::TryConsent(list.into())), CHANGE)
+    {
         Ok(Answer::Done { text }) => Ok(text.lines().map(Into::into).collect()),
         Err(NoAnswer::NotRunning(..)) => Ok(Vec::new()),
         // An older daemon can only say what runs here.
         Ok(Answer::Error { .. }) => {
-            let here = all_items(place)?.into_iter().filter(|item| item.node.as_deref() == Some(node));
-            Ok(here.map(|item| format!("{} {}", item.kind, item.name)).collect())
+            let here = all_items(place)?
+                .into_iter()
+                .filter(|item| item.node.as_deref() == Some(node));
+            Ok(here
+                .map(|item| format!("{} {}", item.kind, item.name))
+                .collect())
         }
         Ok(other) => Err(unexpected(&other)),
         Err(error) => Err(Failure::new(error.to_string())),
@@ -67,43 +79,75 @@ fn ending(place: &Place, node: &str, list: &[String]) -> Outcome<Vec<String>> {
 
 pub(super) fn run(place: &Place, args: &AllowArgs) -> Outcome<u8> {
     let (client, file) = (place.client()?, place.config_file());
-    let Settings { name, allow: before, .. } = Settings::load(&file)?;
+    let Settings {
+        name,
+        allow: before,
+        ..
+    } = Settings::load(&file)?;
     if let Some(list) = args.list(&before) {
         // An older daemon could not read its settings afterwards, and so could not restart.
-        if let Err(failure @ Failure { cause: Some(Cause::UnknownRequest), .. }) = client.call(Request::RenewConsent, CHANGE) {
+        if let Err(
+            failure @ Failure {
+                cause: Some(Cause::UnknownRequest),
+                ..
+            },
+        ) = client.call(Request::RenewConsent, CHANGE)
+        {
             return Err(failure);
         }
-        let (leaving, has_root) =
-            (Vec::from_iter(before.iter().filter(|user| !list.contains(user))), list.iter().any(|user| user == ROOT));
+        let (leaving, has_root) = (
+            Vec::from_iter(before.iter().filter(|user| !list.contains(user))),
+            list.iter().any(|user| user == ROOT),
+        );
         let ending = match (!leaving.is_empty() && !has_root).then(|| ending(place, &name, &list)) {
             Some(Err(error)) if !args.yes => {
-                bail!("cannot find out which services this would stop: {error}; add --yes to accept that")
+                bail!(
+                    "cannot find out which services this would stop: {error}; add --yes to accept \
+                     that"
+                )
             }
             ending => ending.and_then(Result::ok).unwrap_or_default().join(", "),
         };
         match ending.is_empty() {
             true => {}
             false if args.yes => say!("this stops on {name}: {ending}"),
-            false if std::io::stdin().is_terminal() => confirm(&format!("This stops on {name}: {ending}."))?,
+            false if std::io::stdin().is_terminal() => {
+                confirm(&format!("This stops on {name}: {ending}."))?
+            }
             false => {
-                let other = if args.users.is_empty() { "" } else { ", or use --add to keep the other users" };
-                let text = format!("this would stop on {name}: {ending}; nothing was changed. Add --yes to confirm{other}");
+                let other = if args.users.is_empty() {
+                    ""
+                } else {
+                    ", or use --add to keep the other users"
+                };
+                let text = format!(
+                    "this would stop on {name}: {ending}; nothing was changed. Add --yes to \
+                     confirm{other}"
+                );
                 return Err(Failure::new(text).code(EXIT_USAGE));
             }
         }
         set_allowed(&file, &list)?;
         for user in leaving.iter().filter(|_| !has_root) {
-            say!("{user} has left the list; services that need it leave this node, and 'pulsar ha status' shows where they run");
+            say!(
+                "{user} has left the list; services that need it leave this node, and 'pulsar ha \
+                 status' shows where they run"
+            );
         }
         for user in &args.remove {
             if has_root {
-                eprintln!("warning: {name} still runs services as {user:?}, because root includes all users");
+                eprintln!(
+                    "warning: {name} still runs services as {user:?}, because root includes all \
+                     users"
+                );
             } else if before.iter().all(|known| known != user.trim()) {
                 eprintln!("warning: {user:?} was not on the list");
             }
         }
         match client.try_call(Request::RenewConsent, CHANGE) {
-            Ok(Answer::Error { message }) => bail!("{message}; 'pulsar restart' applies the setting"),
+            Ok(Answer::Error { message }) => {
+                bail!("{message}; 'pulsar restart' applies the setting")
+            }
             Ok(_) | Err(NoAnswer::NotRunning(..)) => {}
             Err(error) => bail!("{} has the setting, but {error}", file.display()),
         }

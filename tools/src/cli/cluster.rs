@@ -45,9 +45,15 @@ impl FromStr for DiskArg {
             && let Some((path, size)) = text.rsplit_once(':')
             && let Ok(size) = size.parse()
         {
-            return Ok(DiskArg { path: path.into(), size: Some(size) });
+            return Ok(DiskArg {
+                path: path.into(),
+                size: Some(size),
+            });
         }
-        Ok(DiskArg { path: text.into(), size: None })
+        Ok(DiskArg {
+            path: text.into(),
+            size: None,
+        })
     }
 }
 
@@ -64,9 +70,19 @@ pub(super) struct DiskOptions {
 
 impl DiskOptions {
     fn want(self, disk: &DiskArg) -> Outcome<Wanted> {
-        let path = std::path::absolute(&disk.path).context(|| format!("cannot resolve the path {}", disk.path.display()))?;
-        let size = disk.size.map(Size::of_storage).transpose().context(|| format!("disk {}", path.display()))?;
-        Ok(Wanted { path, size, overwrite: self.overwrite, sparse: self.sparse })
+        let path = std::path::absolute(&disk.path)
+            .context(|| format!("cannot resolve the path {}", disk.path.display()))?;
+        let size = disk
+            .size
+            .map(Size::of_storage)
+            .transpose()
+            .context(|| format!("disk {}", path.display()))?;
+        Ok(Wanted {
+            path,
+            size,
+            overwrite: self.overwrite,
+            sparse: self.sparse,
+        })
     }
 }
 
@@ -88,7 +104,8 @@ pub(super) struct NodeArgs {
     /// Name of this node [default: the hostname]
     #[arg(long)]
     pub name: Option<String>,
-    /// Host name or address, with an optional :port (UDP and TCP), at which the other nodes reach this one [default: this machine's address, port 7440]
+    /// Host name or address, with an optional :port (UDP and TCP), at which the other nodes reach
+    /// this one [default: this machine's address, port 7440]
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
     /// Directory for the keys and the replicated configuration
@@ -127,8 +144,8 @@ pub(super) struct InitArgs {
     /// Name of the cluster
     #[arg(long, default_value = "pulsar")]
     pub cluster: String,
-    /// How soon the cluster declares a silent node dead: normal (3 s), quick (1 s) or patient (10 s). Applies to the whole
-    /// cluster, and cannot be changed later
+    /// How soon the cluster declares a silent node dead: normal (3 s), quick (1 s) or patient (10
+    /// s). Applies to the whole cluster, and cannot be changed later
     #[arg(long, value_parser = timings, default_value = "normal", hide_short_help = true)]
     pub timings: Timings,
     #[command(flatten)]
@@ -137,8 +154,8 @@ pub(super) struct InitArgs {
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct JoinArgs {
-    /// The token that 'pulsar init' or 'pulsar token' printed on a node of the cluster; - reads it from standard input. Other
-    /// users of this machine can see an argument
+    /// The token that 'pulsar init' or 'pulsar token' printed on a node of the cluster; - reads it
+    /// from standard input. Other users of this machine can see an argument
     #[arg(required_unless_present = "token_file")]
     pub token: Option<String>,
     /// Read the token from this file
@@ -148,26 +165,41 @@ pub(super) struct JoinArgs {
     pub node: NodeArgs,
 }
 
-/// The settings of a new node, without its disks. `member` is the address of a node in the cluster that it joins.
+/// The settings of a new node, without its disks. `member` is the address of a node in the cluster
+/// that it joins.
 fn settings(args: &NodeArgs, member: Option<SocketAddr>) -> Outcome<Settings> {
-    let absolute = |path: &Path| std::path::absolute(path).context(|| format!("cannot resolve the path {}", path.display()));
+    let absolute = |path: &Path| {
+        std::path::absolute(path).context(|| format!("cannot resolve the path {}", path.display()))
+    };
     let name = match &args.name {
         Some(name) => name.clone(),
         None => {
             let text = std::fs::read_to_string("/proc/sys/kernel/hostname");
-            text.context(|| "cannot read the hostname (name the node with --name)".into())?.trim().to_string()
+            text.context(|| "cannot read the hostname (name the node with --name)".into())?
+                .trim()
+                .to_string()
         }
     };
     let listen = setup::listen_address(args.listen.as_deref(), member)?;
-    if args.start && listen.parse().is_ok_and(|at: SocketAddr| !daemon::address::has_address(at.ip())) {
-        let text = format!("--listen {listen}: this machine has no such address; 'ip address' lists its addresses");
+    if args.start
+        && listen
+            .parse()
+            .is_ok_and(|at: SocketAddr| !daemon::address::has_address(at.ip()))
+    {
+        let text = format!(
+            "--listen {listen}: this machine has no such address; 'ip address' lists its addresses"
+        );
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
     Ok(Settings {
         name,
         listen,
         state_dir: absolute(&args.state_dir)?,
-        control: absolute(args.control.as_deref().unwrap_or(Path::new(daemon::settings::CONTROL_SOCKET)))?,
+        control: absolute(
+            args.control
+                .as_deref()
+                .unwrap_or(Path::new(daemon::settings::CONTROL_SOCKET)),
+        )?,
         cache_mib: args.cache_mib.unwrap_or(daemon::settings::CACHE_MIB),
         disk_timeout_s: daemon::settings::DISK_TIMEOUT_S,
         scrub_days: daemon::settings::SCRUB_DAYS,
@@ -192,12 +224,15 @@ fn make<T>(
     found: impl AsyncFnOnce(&Making) -> Outcome<T>,
 ) -> Outcome<(PathBuf, Settings, T)> {
     let file = place.config_file();
-    let file = std::path::absolute(&file).context(|| format!("cannot resolve the path {}", file.display()))?;
+    let file = std::path::absolute(&file)
+        .context(|| format!("cannot resolve the path {}", file.display()))?;
     let bar = Bar::default();
     let made = setup::small_runtime()?.block_on(async {
         let mut making = Making::begin(&file, settings(args, member)?)?;
         for disk in &args.disks {
-            making.check_disk(&args.options.want(disk)?, &bar.tell()).await?;
+            making
+                .check_disk(&args.options.want(disk)?, &bar.tell())
+                .await?;
         }
         let found = found(&making).await?;
         Ok((making.finish(&bar.tell()).await?, found))
@@ -208,9 +243,14 @@ fn make<T>(
 
 /// Waits until the cluster has the disks of a new node, because the next command may need them.
 fn wait_for_disks(settings: &Settings) {
-    let (disks, client) = (labels::places(&settings.state_dir), Client::new(&settings.control));
+    let (disks, client) = (
+        labels::places(&settings.state_dir),
+        Client::new(&settings.control),
+    );
     let has_all = || match client.try_call(Request::Status, QUICK) {
-        Ok(Answer::Status(status)) => disks.keys().all(|uuid| status.disks.iter().any(|disk| disk.uuid == *uuid)),
+        Ok(Answer::Status(status)) => disks
+            .keys()
+            .all(|uuid| status.disks.iter().any(|disk| disk.uuid == *uuid)),
         _ => false,
     };
     let mut waited = Duration::ZERO;
@@ -226,7 +266,11 @@ fn wait_for_disks(settings: &Settings) {
 
 fn start_or_tell(place: &Place, args: &NodeArgs, file: &Path, settings: &Settings) -> Outcome<()> {
     if args.start {
-        let advice = |e| Failure::new(format!("{e}\nThe node has been created. Fix the problem, then run 'pulsar start'"));
+        let advice = |e| {
+            Failure::new(format!(
+                "{e}\nThe node has been created. Fix the problem, then run 'pulsar start'"
+            ))
+        };
         unit::start(file, place.in_netns.as_deref(), true).map_err(advice)?;
         wait_for_disks(settings);
         say!("pulsard has started");
@@ -237,11 +281,20 @@ fn start_or_tell(place: &Place, args: &NodeArgs, file: &Path, settings: &Setting
 }
 
 pub(super) fn init(place: &Place, args: &InitArgs) -> Outcome<u8> {
-    let (file, settings, token) = make(place, &args.node, None, async |making| making.init(&args.cluster, args.timings))?;
+    let (file, settings, token) = make(place, &args.node, None, async |making| {
+        making.init(&args.cluster, args.timings)
+    })?;
     let Settings { name, listen, .. } = &settings;
-    say!("created cluster {}; this node is {name} at {listen}; its settings are in {}", args.cluster, file.display());
+    say!(
+        "created cluster {}; this node is {name} at {listen}; its settings are in {}",
+        args.cluster,
+        file.display()
+    );
     let started = start_or_tell(place, &args.node, &file, &settings);
-    say!("\nRun this on each other machine (keep the token secret; 'pulsar token' prints a new one):\n");
+    say!(
+        "\nRun this on each other machine (keep the token secret; 'pulsar token' prints a new \
+         one):\n"
+    );
     say!("  pulsar join {token} --disk PATH --start");
     started.map(|()| 0)
 }
@@ -249,71 +302,149 @@ pub(super) fn init(place: &Place, args: &InitArgs) -> Outcome<u8> {
 pub(super) fn join(place: &Place, args: &JoinArgs) -> Outcome<u8> {
     let text = match args.token.as_deref() {
         Some(text) if text != "-" => text.to_owned(),
-        _ => super::token::read(args.token_file.as_deref().filter(|file| *file != Path::new("-")))?,
+        _ => super::token::read(
+            args.token_file
+                .as_deref()
+                .filter(|file| *file != Path::new("-")),
+        )?,
     };
     let token = JoinToken::parse(&text).context(|| "cannot join".into())?;
-    let member = token.members.iter().find_map(|member| member.addr.parse().ok());
-    let (file, settings, ()) = make(place, &args.node, member, async |making| making.join(&token).await)?;
-    say!("this node is {} at {}; its settings are in {}", settings.name, settings.listen, file.display());
+    let member = token
+        .members
+        .iter()
+        .find_map(|member| member.addr.parse().ok());
+    let (file, settings, ()) = make(place, &args.node, member, async |making| {
+        making.join(&token).await
+    })?;
+    say!(
+        "this node is {} at {}; its settings are in {}",
+        settings.name,
+        settings.listen,
+        file.display()
+    );
     start_or_tell(place, &args.node, &file, &settings)?;
     Ok(0)
 }
 
 pub(super) fn start(place: &Place) -> Outcome<u8> {
     let started = unit::start(&place.config_file(), place.in_netns.as_deref(), false)?;
-    say!("{}", if started { "pulsard has started" } else { "pulsard is already running" });
+    say!(
+        "{}",
+        if started {
+            "pulsard has started"
+        } else {
+            "pulsard is already running"
+        }
+    );
     warn_of_setup(place);
     Ok(0)
 }
 
-/// Prints the mistakes in this node's setup. The daemon reports them as events, but the user who has just made one looks here.
+/// Prints the mistakes in this node's setup. The daemon reports them as events, but the user who
+/// has just made one looks here.
 pub(super) fn warn_of_setup(place: &Place) {
     let file = place.config_file();
-    let Ok(settings) = Settings::load(&file) else { return };
-    daemon::warnings::find(&file, &settings).iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let Ok(settings) = Settings::load(&file) else {
+        return;
+    };
+    daemon::warnings::find(&file, &settings)
+        .iter()
+        .for_each(|warning| eprintln!("warning: {warning}"));
 }
 
 pub(super) fn stop(place: &Place, unmount: bool) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
     // An ordinary user cannot see the daemon, and would hear that it is not running.
-    let is_hidden = |file| std::fs::File::open(file).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied);
+    let is_hidden = |file| {
+        std::fs::File::open(file)
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+    };
     if process::pid_files(&settings).into_iter().any(is_hidden) {
         bail!("this command needs root; try with sudo");
     }
     let losses = || daemon::mounts::loss_notes::stored(&settings);
     let earlier: Vec<u64> = losses().iter().map(|loss| loss.time_ms).collect();
     let stopped = daemons::stop_daemon(&settings, daemon::STOP_TIME_MAX)?;
-    say!("{}", if stopped { "pulsard has stopped" } else { "pulsard was not running" });
+    say!(
+        "{}",
+        if stopped {
+            "pulsard has stopped"
+        } else {
+            "pulsard was not running"
+        }
+    );
     if !unmount && mounts::are_left(&settings.state_dir) {
-        say!("its mounts remain, and return errors until it runs again; 'pulsar stop --unmount' removes them");
+        say!(
+            "its mounts remain, and return errors until it runs again; 'pulsar stop --unmount' \
+             removes them"
+        );
     }
     let binds = mounts::binds::doomed(&settings, unmount);
     if !binds.is_empty() {
         eprintln!(
-            "warning: these bind mounts still return errors after the next start; restart their containers then, or bind again:"
+            "warning: these bind mounts still return errors after the next start; restart their \
+             containers then, or bind again:"
         );
         binds.iter().for_each(|bind| eprintln!("  {bind}"));
     }
     if unmount {
-        mounts::take_away(&settings.state_dir)?.iter().for_each(|dir| say!("{} is unmounted", dir.display()));
+        mounts::take_away(&settings.state_dir)?
+            .iter()
+            .for_each(|dir| say!("{} is unmounted", dir.display()));
     }
-    let lost: Vec<String> =
-        losses().iter().filter(|loss| !earlier.contains(&loss.time_ms)).map(super::losses::describe).collect();
+    let lost: Vec<String> = losses()
+        .iter()
+        .filter(|loss| !earlier.contains(&loss.time_ms))
+        .map(super::losses::describe)
+        .collect();
     if !lost.is_empty() {
-        bail!("{}\nAfter the next start, 'pulsar losses' lists this loss", lost.join("\n"));
+        bail!(
+            "{}\nAfter the next start, 'pulsar losses' lists this loss",
+            lost.join("\n")
+        );
     }
     Ok(0)
 }
 
 /// Asks the daemon to add a disk, perhaps in place of the disk `old`, and shows the progress.
-pub(super) fn disk_add(place: &Place, old: Option<u32>, NewDisk { path: disk, size, options }: NewDisk) -> Outcome<u8> {
+pub(super) fn disk_add(
+    place: &Place,
+    old: Option<u32>,
+    NewDisk {
+        path: disk,
+        size,
+        options,
+    }: NewDisk,
+) -> Outcome<u8> {
     if disk.size.is_some() && size.is_some() {
-        return Err(Failure::new("the size is given twice: use either PATH:SIZE or --size").code(EXIT_USAGE));
+        return Err(
+            Failure::new("the size is given twice: use either PATH:SIZE or --size")
+                .code(EXIT_USAGE),
+        );
     }
-    let Wanted { path, size: size_bytes, overwrite, sparse } = options.want(&DiskArg { size: disk.size.or(size), ..disk })?;
+    let Wanted {
+        path,
+        size: size_bytes,
+        overwrite,
+        sparse,
+    } = options.want(&DiskArg {
+        size: disk.size.or(size),
+        ..disk
+    })?;
     let request = match old {
-        None => Request::DiskAdd { path, size_bytes, overwrite, sparse },
-        Some(old) => Request::DiskReplace { old, path, size_bytes, overwrite, sparse },
+        None => Request::DiskAdd {
+            path,
+            size_bytes,
+            overwrite,
+            sparse,
+        },
+        Some(old) => Request::DiskReplace {
+            old,
+            path,
+            size_bytes,
+            overwrite,
+            sparse,
+        },
     };
     say_done(place.call_with_bar(request, CHANGE, |bar, answer| {
         if let Answer::Progress { text, done, total } = answer {
@@ -334,9 +465,13 @@ pub(super) fn say_done(answer: Answer) -> Outcome<u8> {
     Ok(0)
 }
 
-/// The error for an answer that does not match the request. The daemon probably has another version.
+/// The error for an answer that does not match the request. The daemon probably has another
+/// version.
 pub(crate) fn unexpected(answer: &Answer) -> Failure {
-    Failure::new(format!("pulsard sent an unexpected reply ({answer:?}); check that it has the same version as this command"))
+    Failure::new(format!(
+        "pulsard sent an unexpected reply ({answer:?}); check that it has the same version as \
+         this command"
+    ))
 }
 
 #[cfg(test)]
@@ -351,10 +486,19 @@ mod tests {
 
     #[test]
     fn disk_arguments_are_parsed() {
-        assert_eq!("/d/a.img:8G".parse(), Ok(DiskArg { path: "/d/a.img".into(), size: Some(Size(8 << 30)) }));
+        assert_eq!(
+            "/d/a.img:8G".parse(),
+            Ok(DiskArg {
+                path: "/d/a.img".into(),
+                size: Some(Size(8 << 30))
+            })
+        );
         assert_eq!(
             "/dev/disk/by-path/pci-0000:00:1f".parse(),
-            Ok(DiskArg { path: "/dev/disk/by-path/pci-0000:00:1f".into(), size: None })
+            Ok(DiskArg {
+                path: "/dev/disk/by-path/pci-0000:00:1f".into(),
+                size: None
+            })
         );
     }
 }

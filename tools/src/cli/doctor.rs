@@ -1,8 +1,10 @@
-//! `pulsar doctor`: collects facts about this node into one text file, which the user can read before sending it.
+//! `pulsar doctor`: collects facts about this node into one text file, which the user can read
+//! before sending it.
 //!
 //! Invariants:
 //! - The report holds no keys, join tokens or contents of files.
-//! - The command touches no mount, and continues after a source fails. So it also works on a broken node.
+//! - The command touches no mount, and continues after a source fails. So it also works on a broken
+//!   node.
 
 use super::Place;
 use clap::Args;
@@ -22,7 +24,14 @@ pub(super) struct DoctorArgs {
     output: Option<PathBuf>,
 }
 
-const OWN_COMMANDS: [&str; 6] = ["--version", "status", "status --json", "events --all", "scrub status", "top -n 1"];
+const OWN_COMMANDS: [&str; 6] = [
+    "--version",
+    "status",
+    "status --json",
+    "events --all",
+    "scrub status",
+    "top -n 1",
+];
 const SYSTEM_COMMANDS: [&str; 9] = [
     "uname -a",
     "date --utc",
@@ -43,37 +52,89 @@ pub(super) fn run(place: &Place, args: &DoctorArgs) -> Outcome<u8> {
     if place.named().is_some() && !config.exists() {
         return settings.map(|_| 0);
     }
-    let mut warnings = settings.as_ref().map_or_else(|e| vec![e.to_string()], |settings| warnings::find(&config, settings));
+    let mut warnings = settings.as_ref().map_or_else(
+        |e| vec![e.to_string()],
+        |settings| warnings::find(&config, settings),
+    );
     warnings.extend(super::install::updatedb::warning());
-    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    let report = hide_tokens(&(section("warnings", &warnings.join("\n")) + &collect(&config, settings.ok())?));
-    let default = || format!("pulsar-doctor-{}.txt", cluster::shell::clock::unix_seconds()).into();
+    warnings
+        .iter()
+        .for_each(|warning| eprintln!("warning: {warning}"));
+    let report = hide_tokens(
+        &(section("warnings", &warnings.join("\n")) + &collect(&config, settings.ok())?),
+    );
+    let default = || {
+        format!(
+            "pulsar-doctor-{}.txt",
+            cluster::shell::clock::unix_seconds()
+        )
+        .into()
+    };
     let path = args.output.clone().unwrap_or_else(default);
     if path == Path::new("-") {
         say!("{report}");
         return Ok(0);
     }
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path);
     let written = file.and_then(|mut file| file.write_all(report.as_bytes()));
-    written.context(|| format!("cannot create {} (name another file with --output)", path.display()))?;
-    say!("The report is in {}. It holds no keys, join tokens or contents of your files.", path.display());
+    written.context(|| {
+        format!(
+            "cannot create {} (name another file with --output)",
+            path.display()
+        )
+    })?;
+    say!(
+        "The report is in {}. It holds no keys, join tokens or contents of your files.",
+        path.display()
+    );
     say!("It names machines, addresses and some files, so read it before you send it.");
     Ok(0)
 }
 
 fn collect(config: &Path, settings: Option<Settings>) -> Outcome<String> {
-    let program = std::env::current_exe().context(|| "cannot find the path of this program".into())?;
+    let program =
+        std::env::current_exe().context(|| "cannot find the path of this program".into())?;
     let mut report = String::new();
     for line in OWN_COMMANDS {
-        report += &capture(&format!("pulsar {line}"), limited().arg(&program).arg("--config").arg(config).args(line.split(' ')));
+        report += &capture(
+            &format!("pulsar {line}"),
+            limited()
+                .arg(&program)
+                .arg("--config")
+                .arg(config)
+                .args(line.split(' ')),
+        );
     }
     if let Some(settings) = settings {
         // The file itself stays out, because its comments can hold anything.
-        report += &section("settings", &toml::to_string(&settings).unwrap_or_else(|e| e.to_string()));
+        report += &section(
+            "settings",
+            &toml::to_string(&settings).unwrap_or_else(|e| e.to_string()),
+        );
         let disks = settings.disks.iter().map(|disk| &disk.path);
-        report += &capture("state and disks", limited().args(["ls", "-lsL", "--"]).arg(&settings.state_dir).args(disks));
-        report += &capture("free space", limited().args(["stat", "--file-system", "--"]).arg(&settings.state_dir));
-        report += &capture("pulsard.log", limited().args(["tail", "-n", "5000", "--"]).arg(process::log_file(&settings)));
+        report += &capture(
+            "state and disks",
+            limited()
+                .args(["ls", "-lsL", "--"])
+                .arg(&settings.state_dir)
+                .args(disks),
+        );
+        report += &capture(
+            "free space",
+            limited()
+                .args(["stat", "--file-system", "--"])
+                .arg(&settings.state_dir),
+        );
+        report += &capture(
+            "pulsard.log",
+            limited()
+                .args(["tail", "-n", "5000", "--"])
+                .arg(process::log_file(&settings)),
+        );
     }
     report.extend(SYSTEM_COMMANDS.map(|line| capture(line, limited().args(line.split(' ')))));
     Ok(report)
@@ -89,8 +150,15 @@ fn limited() -> Command {
 fn capture(title: &str, command: &mut Command) -> String {
     match command.output() {
         Ok(output) => {
-            let title = if output.status.success() { title.into() } else { format!("{title} ({})", output.status) };
-            section(&title, &String::from_utf8_lossy(&[output.stdout, output.stderr].concat()))
+            let title = if output.status.success() {
+                title.into()
+            } else {
+                format!("{title} ({})", output.status)
+            };
+            section(
+                &title,
+                &String::from_utf8_lossy(&[output.stdout, output.stderr].concat()),
+            )
         }
         Err(e) => section(title, &format!("cannot run timeout(1): {e}")),
     }
@@ -104,6 +172,12 @@ fn section(title: &str, text: &str) -> String {
 fn hide_tokens(text: &str) -> String {
     let mut parts = text.split(TOKEN);
     let first = parts.next();
-    let rest = parts.map(|part| part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_'));
-    first.into_iter().chain(rest).collect::<Vec<_>>().join("[join token]")
+    let rest = parts.map(|part| {
+        part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_')
+    });
+    first
+        .into_iter()
+        .chain(rest)
+        .collect::<Vec<_>>()
+        .join("[join token]")
 }

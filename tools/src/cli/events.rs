@@ -24,26 +24,45 @@ pub(super) struct EventsArgs {
 }
 
 pub(super) fn run(place: &Place, args: &EventsArgs) -> Outcome<u8> {
-    let idle = if args.follow { Duration::from_secs(u64::from(u32::MAX)) } else { Duration::from_secs(2) };
-    let last = place.client()?.call_with(Request::Events { since: 0, follow: args.follow }, None, idle, |answer| {
-        if let Answer::Event(event) = answer
-            && (args.all || args.json || !event.kind.is_routine())
-            && show(&event, args.json).is_err()
-        {
-            // The reader has closed the pipe, so stop printing events.
-            std::process::exit(0);
-        }
-    })?;
+    let idle = if args.follow {
+        Duration::from_secs(u64::from(u32::MAX))
+    } else {
+        Duration::from_secs(2)
+    };
+    let last = place.client()?.call_with(
+        Request::Events {
+            since: 0,
+            follow: args.follow,
+        },
+        None,
+        idle,
+        |answer| {
+            if let Answer::Event(event) = answer
+                && (args.all || args.json || !event.kind.is_routine())
+                && show(&event, args.json).is_err()
+            {
+                // The reader has closed the pipe, so stop printing events.
+                std::process::exit(0);
+            }
+        },
+    )?;
     expect_answer!(last, Answer::EndOfEvents => Ok(0))
 }
 
 fn show(event: &Event, json: bool) -> Outcome<()> {
     let line = if json {
-        let mut value = serde_json::to_value(event).context(|| "cannot encode the event as JSON".into())?;
+        let mut value =
+            serde_json::to_value(event).context(|| "cannot encode the event as JSON".into())?;
         value["schema_version"] = SCHEMA_VERSION.into();
         value.to_string()
     } else {
-        format!("{} e{} {} {}", utc(event.time_ms), event.epoch, if event.bad { "!" } else { " " }, event.text)
+        format!(
+            "{} e{} {} {}",
+            utc(event.time_ms),
+            event.epoch,
+            if event.bad { "!" } else { " " },
+            event.text
+        )
     };
     writeln!(std::io::stdout(), "{line}").context(|| "cannot write to standard output".into())
 }

@@ -7,21 +7,34 @@ const PAGE: &str = include_str!("../../../docs/problems.md");
 /// The rows of the page's table: code, meaning and remedy.
 fn rows() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     PAGE.lines().filter_map(|line| {
-        let (code, rest) = line.strip_prefix("| `")?.strip_suffix(" |")?.split_once("` | ")?;
-        rest.split_once(" | ").map(|(meaning, remedy)| (code, meaning, remedy))
+        let (code, rest) = line
+            .strip_prefix("| `")?
+            .strip_suffix(" |")?
+            .split_once("` | ")?;
+        rest.split_once(" | ")
+            .map(|(meaning, remedy)| (code, meaning, remedy))
     })
 }
 
 pub(super) fn run(code: Option<&str>) -> Outcome<u8> {
     // `pulsar status` prints the code in brackets, and people copy those too.
-    let wanted = code.map(|code| code.trim_matches(['[', ']']).to_lowercase().replace('-', "_"));
+    let wanted = code.map(|code| {
+        code.trim_matches(['[', ']'])
+            .to_lowercase()
+            .replace('-', "_")
+    });
     let found: Vec<String> = rows()
         .filter(|(code, ..)| wanted.as_ref().is_none_or(|wanted| wanted == code))
-        .map(|(code, meaning, remedy)| format!("{code}: {meaning}\n  to do: {remedy}").replace('`', "'"))
+        .map(|(code, meaning, remedy)| {
+            format!("{code}: {meaning}\n  to do: {remedy}").replace('`', "'")
+        })
         .collect();
     if found.is_empty() {
         let codes = rows().map(|(code, ..)| code).collect::<Vec<_>>().join(", ");
-        bail!("no problem has the code {:?}; the codes are {codes}", code.unwrap_or_default());
+        bail!(
+            "no problem has the code {:?}; the codes are {codes}",
+            code.unwrap_or_default()
+        );
     }
     say!("{}", found.join("\n\n"));
     Ok(0)

@@ -18,12 +18,14 @@ use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The daemon reports its progress each second, but first waits for the cluster and for other commands.
+/// The daemon reports its progress each second, but first waits for the cluster and for other
+/// commands.
 const SILENCE_MAX: Duration = Duration::from_secs(3 * CHANGE.as_secs());
 
 #[derive(Debug, Subcommand)]
 pub(super) enum HaCommand {
-    /// Add a service, and wait until it is ready. One node runs it, and another one takes over if that node fails
+    /// Add a service, and wait until it is ready. One node runs it, and another one takes over if
+    /// that node fails
     Add(Box<AddArgs>),
     /// Show where the services run, and why the others do not
     #[command(visible_alias = "list")]
@@ -33,7 +35,8 @@ pub(super) enum HaCommand {
         /// Print JSON
         #[arg(long)]
         json: bool,
-        /// Show only problems; exit code 0 if all is well, 1 for warnings, 2 if a service is down, 3 if the named one is stopped
+        /// Show only problems; exit code 0 if all is well, 1 for warnings, 2 if a service is down,
+        /// 3 if the named one is stopped
         #[arg(short = 'x')]
         problems_only: bool,
     },
@@ -41,7 +44,9 @@ pub(super) enum HaCommand {
     Set {
         /// Name of the service
         name: Name,
-        /// The keys of `pulsar apply`, such as check_every=5s or ip=10.0.0.1,10.0.0.2. An empty value unsets a key, and a repeated key makes a list. env=KEY=VALUE sets one variable, and env=KEY removes it
+        /// The keys of `pulsar apply`, such as check_every=5s or ip=10.0.0.1,10.0.0.2. An empty
+        /// value unsets a key, and a repeated key makes a list. env=KEY=VALUE sets one variable,
+        /// and env=KEY removes it
         #[arg(value_name = "KEY=VALUE", required = true, value_parser = pair)]
         pairs: Vec<(String, String)>,
         /// Only print the plan
@@ -50,7 +55,8 @@ pub(super) enum HaCommand {
     },
     /// Let a service read its settings again, with its --reload or with `systemctl reload`
     Reload(Named),
-    /// Leave the programs of a service's group to you. Pulsar keeps the fence and the addresses, but neither checks nor restarts
+    /// Leave the programs of a service's group to you. Pulsar keeps the fence and the addresses,
+    /// but neither checks nor restarts
     Maintenance {
         /// Name of the service
         name: Name,
@@ -114,7 +120,8 @@ pub(super) struct AddArgs {
     /// An address that moves with it, for IPv4 or IPv6. May be repeated
     #[arg(long, value_name = "ADDR[%IFACE]", value_delimiter = ',')]
     ip: Vec<Address>,
-    /// Its working directory, on a mount of this cluster. Only nodes that mount that file system run it. Repeat it for further directories that it needs
+    /// Its working directory, on a mount of this cluster. Only nodes that mount that file system
+    /// run it. Repeat it for further directories that it needs
     #[arg(long, value_name = "PATH")]
     dir: Vec<PathBuf>,
     /// A line for the shell, which succeeds while the service is healthy
@@ -128,7 +135,8 @@ pub(super) struct AddArgs {
     /// Start only when this service is ready on any node. May be repeated
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     after: Vec<Name>,
-    /// The nodes that may run it, the preferred ones first: names or labels, such as n1,n2 or rack=a [default: all]
+    /// The nodes that may run it, the preferred ones first: names or labels, such as n1,n2 or
+    /// rack=a [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     on: Vec<String>,
     /// The user of the command and the check [default: root]
@@ -143,13 +151,15 @@ pub(super) struct AddArgs {
     /// How long it may take to end, before it is killed [default: 30s, or 2min with checkpoints]
     #[arg(long, value_name = "TIME", value_parser = spec::time)]
     stop_time: Option<Duration>,
-    /// Checkpoint the program at this interval. After a failure it continues from there, and its directory returns to that moment
+    /// Checkpoint the program at this interval. After a failure it continues from there, and its
+    /// directory returns to that moment
     #[arg(long, value_name = "TIME", value_parser = spec::time)]
     keep: Option<Duration>,
     /// Let no packet leave its addresses before a checkpoint. Its connections then continue too
     #[arg(long)]
     hold: bool,
-    /// Accept a server outside its control group, such as Docker's or the kernel's. After a fault, it may change files and answer clients beside its successor
+    /// Accept a server outside its control group, such as Docker's or the kernel's. After a fault,
+    /// it may change files and answer clients beside its successor
     #[arg(long)]
     unfenced: bool,
     /// Run this systemd unit. It must not start at boot
@@ -171,10 +181,12 @@ struct CareArgs {
     /// This many failed checks in a row are a failure [default: 3]
     #[arg(long, value_name = "COUNT")]
     check_misses: Option<u32>,
-    /// A line for the shell that must succeed before each start, such as one that moves a cloud's address
+    /// A line for the shell that must succeed before each start, such as one that moves a cloud's
+    /// address
     #[arg(long, value_name = "CMD")]
     before_start: Option<String>,
-    /// A line for the shell that asks the command to end, such as 'kill -INT $MAINPID' [default: SIGTERM to all its processes]
+    /// A line for the shell that asks the command to end, such as 'kill -INT $MAINPID' [default:
+    /// SIGTERM to all its processes]
     #[arg(long, value_name = "CMD")]
     stop: Option<String>,
     /// A line for the shell that `pulsar ha reload` runs, such as 'kill -HUP $MAINPID'
@@ -187,8 +199,25 @@ struct CareArgs {
 
 impl CareArgs {
     fn with(self, more_dirs: Vec<String>) -> Care {
-        let CareArgs { check_every, check_timeout, check_misses, before_start, stop, reload, apart } = self;
-        Care { check_every, check_timeout, check_misses, before_start, stop, reload, more_dirs, apart }
+        let CareArgs {
+            check_every,
+            check_timeout,
+            check_misses,
+            before_start,
+            stop,
+            reload,
+            apart,
+        } = self;
+        Care {
+            check_every,
+            check_timeout,
+            check_misses,
+            before_start,
+            stop,
+            reload,
+            more_dirs,
+            apart,
+        }
     }
 }
 
@@ -200,7 +229,8 @@ pub(super) struct ApplyArgs {
     /// Only print the plan
     #[arg(long)]
     dry_run: bool,
-    /// Also remove the services that the file omits. Their files stay, but a store or a troupe loses its data
+    /// Also remove the services that the file omits. Their files stay, but a store or a troupe
+    /// loses its data
     #[arg(long)]
     prune: bool,
     /// Do not ask before that. Without a terminal, only the loss of data needs this option
@@ -214,14 +244,25 @@ pub(super) struct ApplyArgs {
 /// Accepts the name of a user of this machine.
 pub(super) fn user(name: &str) -> Result<String, String> {
     let found = nix::unistd::User::from_name(name.trim()).map_err(|error| error.to_string())?;
-    found.map(|user| user.name).ok_or_else(|| "this machine has no such user; 'getent passwd' lists them".into())
+    found
+        .map(|user| user.name)
+        .ok_or_else(|| "this machine has no such user; 'getent passwd' lists them".into())
 }
 
 /// Reads a pair of `ha set`.
 fn pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write it as KEY=VALUE, or as KEY= to unset the key")?;
+    let (key, value) = text
+        .split_once('=')
+        .ok_or("write it as KEY=VALUE, or as KEY= to unset the key")?;
     let is_path = key == "dir" && !value.is_empty();
-    Ok((key.into(), if is_path { resolve(Path::new(value)).map_err(|failure| failure.message)? } else { value.into() }))
+    Ok((
+        key.into(),
+        if is_path {
+            resolve(Path::new(value)).map_err(|failure| failure.message)?
+        } else {
+            value.into()
+        },
+    ))
 }
 
 impl AddArgs {
@@ -245,8 +286,15 @@ impl AddArgs {
             unit,
             command,
         } = self;
-        let mut dirs = dir.iter().map(|dir| resolve(dir)).collect::<Outcome<Vec<_>>>()?.into_iter();
-        let (dir, on) = (dirs.next(), on.iter().map(|selector| selector.trim().into()).collect());
+        let mut dirs = dir
+            .iter()
+            .map(|dir| resolve(dir))
+            .collect::<Outcome<Vec<_>>>()?
+            .into_iter();
+        let (dir, on) = (
+            dirs.next(),
+            on.iter().map(|selector| selector.trim().into()).collect(),
+        );
         let env = env.into_iter().collect();
         let spec = Spec {
             command,
@@ -267,27 +315,61 @@ impl AddArgs {
             fence: spec::Fence::waived_if(unfenced),
             ..Spec::default()
         };
-        let spec = spec.complete().map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
+        let spec = spec
+            .complete()
+            .map_err(|mistake| Failure::new(format!("service {name}: {}", mistake.text)))?;
         Ok(Order::Add(name, spec.into()))
     }
 }
 
-/// Makes a path absolute, and follows its links. The daemon looks for a path that only other nodes have.
+/// Makes a path absolute, and follows its links. The daemon looks for a path that only other nodes
+/// have.
 pub(super) fn resolve(dir: &Path) -> Outcome<String> {
     let whole = dir.canonicalize().or_else(|_| std::path::absolute(dir));
-    let text = whole.context(|| format!("cannot resolve the path {dir:?}"))?.into_os_string().into_string();
-    text.map_err(|_| Failure::new(format!("the path {dir:?} is not UTF-8; choose another directory")))
+    let text = whole
+        .context(|| format!("cannot resolve the path {dir:?}"))?
+        .into_os_string()
+        .into_string();
+    text.map_err(|_| {
+        Failure::new(format!(
+            "the path {dir:?} is not UTF-8; choose another directory"
+        ))
+    })
 }
 
 pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
     let order = match command {
         HaCommand::Add(args) => args.order()?,
-        HaCommand::Set { name, pairs, dry_run } => Order::Set { name, pairs, dry_run },
+        HaCommand::Set {
+            name,
+            pairs,
+            dry_run,
+        } => Order::Set {
+            name,
+            pairs,
+            dry_run,
+        },
         HaCommand::Reload(Named { name }) => Order::Reload(name),
         HaCommand::Maintenance { name, cancel } => Order::Maintain { name, cancel },
-        HaCommand::Status { name, json, problems_only: true } => return problems(place, name.as_ref(), json),
-        HaCommand::Status { name, json, .. } => return status(place, Kind::Service, name, json, show),
-        HaCommand::Logs { name, lines, follow, node } => Order::Logs { name, node, lines, follow },
+        HaCommand::Status {
+            name,
+            json,
+            problems_only: true,
+        } => return problems(place, name.as_ref(), json),
+        HaCommand::Status { name, json, .. } => {
+            return status(place, Kind::Service, name, json, show);
+        }
+        HaCommand::Logs {
+            name,
+            lines,
+            follow,
+            node,
+        } => Order::Logs {
+            name,
+            node,
+            lines,
+            follow,
+        },
         HaCommand::Move { name, node } => Order::Move(name, node),
         HaCommand::Stop(Named { name }) => Order::Stop(name),
         HaCommand::Start { name, anew: false } => Order::Start(name),
@@ -295,10 +377,14 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
         HaCommand::Restart(Named { name }) => Order::Restart(name),
         HaCommand::Remove { name, yes } => {
             let has_work = |item: &ServiceStatus| {
-                item.name == name.as_str() && item.checkpoint_at.is_some() && item.state != ServiceState::Done
+                item.name == name.as_str()
+                    && item.checkpoint_at.is_some()
+                    && item.state != ServiceState::Done
             };
             if !yes && std::io::stdin().is_terminal() && all_items(place)?.iter().any(has_work) {
-                confirm(&format!("This deletes the checkpoint of {name}, with all work that is not in its files."))?;
+                confirm(&format!(
+                    "This deletes the checkpoint of {name}, with all work that is not in its files."
+                ))?;
             }
             Order::Remove(name)
         }
@@ -307,12 +393,20 @@ pub(super) fn run(place: &Place, command: HaCommand) -> Outcome<u8> {
 }
 
 /// Shows notes and progress, and passes the other interim answers on.
-pub(super) fn ask_with(place: &Place, order: Order, mut other: impl FnMut(Answer)) -> Outcome<Answer> {
-    place.call_with_bar(Request::Services(order.for_any_daemon()), SILENCE_MAX, |bar, answer| match answer {
-        Answer::Note { text } => say!("{text}"),
-        Answer::Progress { text, done, total } if total > 0 => bar.show(&text, done, total),
-        answer => other(answer),
-    })
+pub(super) fn ask_with(
+    place: &Place,
+    order: Order,
+    mut other: impl FnMut(Answer),
+) -> Outcome<Answer> {
+    place.call_with_bar(
+        Request::Services(order.for_any_daemon()),
+        SILENCE_MAX,
+        |bar, answer| match answer {
+            Answer::Note { text } => say!("{text}"),
+            Answer::Progress { text, done, total } if total > 0 => bar.show(&text, done, total),
+            answer => other(answer),
+        },
+    )
 }
 
 pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {
@@ -325,10 +419,21 @@ pub(super) fn carry_out(place: &Place, order: Order) -> Outcome<u8> {
 /// The status of one service of this kind, or of all.
 pub(super) fn items(place: &Place, kind: Kind, name: Option<&Name>) -> Outcome<Vec<ServiceStatus>> {
     let mut items = all_items(place)?;
-    let named = name.map(|name| (name, items.iter().find(|item| item.name == name.as_str()).map(|item| item.kind)));
+    let named = name.map(|name| {
+        (
+            name,
+            items
+                .iter()
+                .find(|item| item.name == name.as_str())
+                .map(|item| item.kind),
+        )
+    });
     items.retain(|item| item.kind == kind);
     match named {
-        Some((name, Some(own))) if own != kind => Err(Failure::new(format!("{name} is a {own}; see '{} status'", own.command()))),
+        Some((name, Some(own))) if own != kind => Err(Failure::new(format!(
+            "{name} is a {own}; see '{} status'",
+            own.command()
+        ))),
         Some((name, None)) => {
             let names = Vec::from_iter(items.iter().map(|item| &*item.name));
             let known = if names.is_empty() {
@@ -338,18 +443,31 @@ pub(super) fn items(place: &Place, kind: Kind, name: Option<&Name>) -> Outcome<V
             };
             Err(Failure::new(format!("there is no {kind} {name}; {known}")))
         }
-        _ => Ok(items.into_iter().filter(|item| name.is_none_or(|name| name.as_str() == item.name)).collect()),
+        _ => Ok(items
+            .into_iter()
+            .filter(|item| name.is_none_or(|name| name.as_str() == item.name))
+            .collect()),
     }
 }
 
 pub(super) fn all_items(place: &Place) -> Outcome<Vec<ServiceStatus>> {
     // Ordinary users may ask only for the whole status.
     let is_root = nix::unistd::geteuid().is_root();
-    match if is_root { ask_with(place, Order::Status(None), drop) } else { place.client()?.call(Request::Status, CHANGE) }? {
+    match if is_root {
+        ask_with(place, Order::Status(None), drop)
+    } else {
+        place.client()?.call(Request::Status, CHANGE)
+    }? {
         Answer::Services { items } => Ok(items),
-        Answer::Status(status) if !status.current => Err(Failure::new("this node has no majority; ask another one")),
+        Answer::Status(status) if !status.current => {
+            Err(Failure::new("this node has no majority; ask another one"))
+        }
         // A node that cannot read the state of the services lists none.
-        Answer::Status(status) => match status.problems.iter().find(|problem| problem.code == "service_down") {
+        Answer::Status(status) => match status
+            .problems
+            .iter()
+            .find(|problem| problem.code == "service_down")
+        {
             Some(problem) if status.services.is_empty() => Err(Failure::new(problem.what.clone())),
             _ => Ok(status.services),
         },
@@ -367,14 +485,19 @@ pub(super) fn status(
 ) -> Outcome<u8> {
     let items = items(place, kind, name.as_ref())?;
     if as_json {
-        return json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items })).map(|()| 0);
+        return json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items }))
+            .map(|()| 0);
     }
     if items.is_empty() {
         say!("no {kind}s; '{} add' makes one", kind.command());
         return Ok(0);
     }
     show(&items, name.is_some());
-    for why in items.iter().filter(|_| name.is_some()).flat_map(|item| &item.ineligible) {
+    for why in items
+        .iter()
+        .filter(|_| name.is_some())
+        .flat_map(|item| &item.ineligible)
+    {
         say!("not eligible: {why}");
     }
     Ok(0)
@@ -384,7 +507,13 @@ pub(super) fn status(
 fn exit_code(item: &ServiceStatus, is_named: bool) -> u8 {
     match item.state {
         ServiceState::Stopped if is_named => 3,
-        _ if !item.problems.is_empty() => 1 + u8::from(item.problems.iter().any(|problem| problem.level == Level::Bad)),
+        _ if !item.problems.is_empty() => {
+            1 + u8::from(
+                item.problems
+                    .iter()
+                    .any(|problem| problem.level == Level::Bad),
+            )
+        }
         ServiceState::Running | ServiceState::Done | ServiceState::Stopped => 0,
         ServiceState::Starting => 1,
         ServiceState::Waiting | ServiceState::Failing | ServiceState::Stuck => 2,
@@ -399,40 +528,108 @@ fn problems(place: &Place, name: Option<&Name>, as_json: bool) -> Outcome<u8> {
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "items": items }))?;
     }
     for item in items.iter().filter(|_| !as_json) {
-        item.problems.iter().for_each(|problem| say!("{}: {}\n  {}", problem.code, problem.what, problem.action));
+        item.problems
+            .iter()
+            .for_each(|problem| say!("{}: {}\n  {}", problem.code, problem.what, problem.action));
         if item.problems.is_empty() {
             say!("service {} is {}", item.name, item.state);
         }
     }
-    Ok(items.iter().map(|item| exit_code(item, name.is_some())).max().unwrap_or(0))
+    Ok(items
+        .iter()
+        .map(|item| exit_code(item, name.is_some()))
+        .max()
+        .unwrap_or(0))
 }
 
 fn show(items: &[ServiceStatus], _: bool) {
     let row = |item: &ServiceStatus| {
-        let ServiceStatus { name, state, node, term, group, addresses, reason, checkpoint_at, .. } = item.clone();
+        let ServiceStatus {
+            name,
+            state,
+            node,
+            term,
+            group,
+            addresses,
+            reason,
+            checkpoint_at,
+            ..
+        } = item.clone();
         let at = checkpoint_at.filter(|_| reason.is_empty() && state != ServiceState::Done);
-        let reason = at.map_or(reason, |at| format!("its checkpoint is {} s old", unix_seconds().saturating_sub(at)));
-        vec![name, state.to_string(), node.unwrap_or_else(|| "-".into()), term.to_string(), group, addresses.join(","), reason]
+        let reason = at.map_or(reason, |at| {
+            format!(
+                "its checkpoint is {} s old",
+                unix_seconds().saturating_sub(at)
+            )
+        });
+        vec![
+            name,
+            state.to_string(),
+            node.unwrap_or_else(|| "-".into()),
+            term.to_string(),
+            group,
+            addresses.join(","),
+            reason,
+        ]
     };
-    table(&["NAME", "STATE", "NODE", "TERM", "GROUP", "ADDRESSES", "REASON"], items.iter().map(row));
+    table(
+        &[
+            "NAME",
+            "STATE",
+            "NODE",
+            "TERM",
+            "GROUP",
+            "ADDRESSES",
+            "REASON",
+        ],
+        items.iter().map(row),
+    );
 }
 
 pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
-    let Some(path) = &args.file else { return carry_out(place, Order::Print) };
+    let Some(path) = &args.file else {
+        return carry_out(place, Order::Print);
+    };
     let is_input = path == Path::new("-");
-    let (file, mut bytes) = (if is_input { "standard input".into() } else { path.display().to_string() }, Vec::new());
+    let (file, mut bytes) = (
+        if is_input {
+            "standard input".into()
+        } else {
+            path.display().to_string()
+        },
+        Vec::new(),
+    );
     let what = || format!("cannot read {file}");
-    let source: Box<dyn Read> =
-        if is_input { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(path).context(what)?) };
-    source.take(language::BYTES_MAX as u64 + 1).read_to_end(&mut bytes).context(what)?;
+    let source: Box<dyn Read> = if is_input {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(std::fs::File::open(path).context(what)?)
+    };
+    source
+        .take(language::BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+        .context(what)?;
     let beside = |name: &str| read_password(&path.parent().unwrap_or(Path::new("")).join(name));
-    let entries = language::read_with(&bytes, &beside)
-        .map_err(|(line, why)| Failure::new(format!("{file}, line {line}: {why}; nothing was changed")))?;
-    let mut omitted = if args.prune && !args.dry_run { all_items(place)? } else { Vec::new() };
+    let entries = language::read_with(&bytes, &beside).map_err(|(line, why)| {
+        Failure::new(format!("{file}, line {line}: {why}; nothing was changed"))
+    })?;
+    let mut omitted = if args.prune && !args.dry_run {
+        all_items(place)?
+    } else {
+        Vec::new()
+    };
     omitted.retain(|item| entries.iter().all(|entry| entry.name.as_str() != item.name));
-    let services = Vec::from_iter(omitted.iter().filter(|item| item.kind == Kind::Service).map(|item| item.name.as_str()));
+    let services = Vec::from_iter(
+        omitted
+            .iter()
+            .filter(|item| item.kind == Kind::Service)
+            .map(|item| item.name.as_str()),
+    );
     if !services.is_empty() && !args.yes && std::io::stdin().is_terminal() {
-        confirm(&format!("This stops and removes the services that {file} omits: {}.", services.join(", ")))?;
+        confirm(&format!(
+            "This stops and removes the services that {file} omits: {}.",
+            services.join(", ")
+        ))?;
     }
     let mut deletes = Vec::new();
     for item in omitted.iter().filter(|item| item.kind != Kind::Service) {
@@ -441,5 +638,14 @@ pub(super) fn apply(place: &Place, args: &ApplyArgs) -> Outcome<u8> {
         }
         deletes.extend(item.name.parse::<Name>());
     }
-    carry_out(place, Order::Apply { file, entries, dry_run: args.dry_run, prune: args.prune, deletes })
+    carry_out(
+        place,
+        Order::Apply {
+            file,
+            entries,
+            dry_run: args.dry_run,
+            prune: args.prune,
+            deletes,
+        },
+    )
 }

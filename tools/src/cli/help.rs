@@ -1,4 +1,5 @@
-//! The parts of the help that clap cannot derive: the groups of the commands, their examples, and a tip after `pulsar dev`.
+//! The parts of the help that clap cannot derive: the groups of the commands, their examples, and a
+//! tip after `pulsar dev`.
 
 use super::Cli;
 use clap::error::{ContextKind, ContextValue};
@@ -8,9 +9,23 @@ use std::fmt::Write;
 /// Each visible command is in one group.
 pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     ("Try it", &["dev"]),
-    ("Set up", &["install", "init", "token", "join", "mkfs", "mount", "uninstall"]),
+    (
+        "Set up",
+        &[
+            "install",
+            "init",
+            "token",
+            "join",
+            "mkfs",
+            "mount",
+            "uninstall",
+        ],
+    ),
     ("Run this node", &["start", "restart", "stop", "sync"]),
-    ("Watch", &["status", "explain", "events", "top", "locks", "losses"]),
+    (
+        "Watch",
+        &["status", "explain", "events", "top", "locks", "losses"],
+    ),
     ("Change the cluster", &["node", "disk", "fs", "balance"]),
     ("Keep older states", &["snapshot"]),
     ("Limit space", &["quota", "du"]),
@@ -18,28 +33,55 @@ pub(super) const GROUPS: [(&str, &[&str]); 12] = [
     ("Copy to another site", &["replicate", "send", "receive"]),
     ("Run services", &["allow", "ha", "kv", "troupe", "apply"]),
     ("Check and repair", &["scrub", "fsck", "gc"]),
-    ("Get out of trouble", &["doctor", "recover", "salvage", "debug"]),
+    (
+        "Get out of trouble",
+        &["doctor", "recover", "salvage", "debug"],
+    ),
 ];
 
 /// Command lines with their effects. The help of a command shows those that begin with its name.
 const EXAMPLES: &[(&str, &str)] = &[
     ("dev up", "three nodes, mounted at pulsar-dev/n1 to n3"),
-    ("dev up --nodes 5 --netns", "five nodes with a network that you can cut"),
+    (
+        "dev up --nodes 5 --netns",
+        "five nodes with a network that you can cut",
+    ),
     ("dev on 1 events --follow", "watch the cluster from n1"),
-    ("dev on n2 fs set dev copies=3", "change the cluster from n2"),
-    ("dev exec 3 -- curl 10.77.0.80", "reach a service from the network of n3"),
+    (
+        "dev on n2 fs set dev copies=3",
+        "change the cluster from n2",
+    ),
+    (
+        "dev exec 3 -- curl 10.77.0.80",
+        "reach a service from the network of n3",
+    ),
     ("dev kill 2", "lose a machine"),
     ("dev start 2", "bring it back"),
     ("dev cut 3 --from 1", "break the path between two nodes"),
     ("dev heal 3", "reconnect a node"),
     ("dev down", "remove the cluster with its data"),
     ("install --dry-run", "list the files that it would write"),
-    ("init --disk /dev/sdb --start", "make this machine the first node"),
-    ("token --valid 1h --uses 1", "admit one machine within an hour"),
+    (
+        "init --disk /dev/sdb --start",
+        "make this machine the first node",
+    ),
+    (
+        "token --valid 1h --uses 1",
+        "admit one machine within an hour",
+    ),
     ("token revoke --all", "admit no more machines"),
-    ("join --token-file token --disk /dev/sdb --start", "add this machine with one disk"),
-    ("mkfs data", "two copies, and space from the pool as it fills"),
-    ("mkfs data --copies 3 --size 2T", "three copies, and at most 2 TiB"),
+    (
+        "join --token-file token --disk /dev/sdb --start",
+        "add this machine with one disk",
+    ),
+    (
+        "mkfs data",
+        "two copies, and space from the pool as it fills",
+    ),
+    (
+        "mkfs data --copies 3 --size 2T",
+        "three copies, and at most 2 TiB",
+    ),
     ("mkfs data spread=rack", "copies in different racks"),
     ("mount data /mnt/data -o ro", "mount it for reading only"),
     ("mount data:/app /srv/app", "mount only one directory"),
@@ -50,95 +92,224 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("sync", "return when this node's writes are on the disks"),
     ("status", "the whole report"),
     ("status -x", "only problems, with an exit code for scripts"),
-    ("explain node_down", "what the problem means, and what to do"),
+    (
+        "explain node_down",
+        "what the problem means, and what to do",
+    ),
     ("events --follow", "print events as they happen"),
     ("top -d 10 -n 1", "one report about the next ten seconds"),
     ("locks", "find the process that others wait for"),
     ("losses", "list the files that have lost data"),
-    ("losses ack", "clear the problem after you have restored them"),
+    (
+        "losses ack",
+        "clear the problem after you have restored them",
+    ),
     ("node list", "names, numbers and labels"),
     ("node label n1 rack=a", "say where a node stands"),
     ("node label n1 rack=", "remove that label"),
-    ("node standby n2", "move its services away before maintenance"),
+    (
+        "node standby n2",
+        "move its services away before maintenance",
+    ),
     ("node drain n3 --dry-run", "show which copies would move"),
     ("node remove n3", "move its copies, and then remove it"),
     ("disk list", "numbers, space and errors"),
     ("disk add /dev/sdc", "add a device of this node"),
     ("disk add /srv/disk.img:100G", "create a file, and add it"),
-    ("disk replace d2 /dev/sdd", "give the copies of a failed disk to a new one"),
+    (
+        "disk replace d2 /dev/sdd",
+        "give the copies of a failed disk to a new one",
+    ),
     ("disk drain d2", "empty a disk"),
     ("disk remove d2", "empty a disk, and then remove it"),
-    ("disk adopt /dev/sde --dry-run", "show what a lost node's disk would bring"),
+    (
+        "disk adopt /dev/sde --dry-run",
+        "show what a lost node's disk would bring",
+    ),
     ("fs list", "copies, sizes and limits"),
-    ("fs create scratch --copies 1", "a file system without redundancy"),
+    (
+        "fs create scratch --copies 1",
+        "a file system without redundancy",
+    ),
     ("fs set data copies=3", "keep a third copy"),
     ("fs set data limit=2T", "let it take at most 2 TiB"),
     ("fs set data reserve=1T", "keep 1 TiB for it"),
-    ("fs set data spread=rack", "move its copies into different racks"),
+    (
+        "fs set data spread=rack",
+        "move its copies into different racks",
+    ),
     ("fs trim data", "give its empty space to the pool"),
     ("fs rename data archive", "call it archive"),
     ("fs grow data --by 500G", "add 500 GiB"),
     ("fs delete scratch --dry-run", "show what would be lost"),
-    ("balance stop", "start no more moves until 'pulsar balance start'"),
-    ("snapshot create data before-upgrade", "keep the present under .snapshots/before-upgrade"),
-    ("snapshot list data", "dates, holds, and the space that each needs"),
-    ("snapshot schedule data --hourly 24 --daily 14 --monthly 6", "take and thin them by the clock"),
-    ("snapshot schedule data --at 02:30", "take the daily ones at night"),
+    (
+        "balance stop",
+        "start no more moves until 'pulsar balance start'",
+    ),
+    (
+        "snapshot create data before-upgrade",
+        "keep the present under .snapshots/before-upgrade",
+    ),
+    (
+        "snapshot list data",
+        "dates, holds, and the space that each needs",
+    ),
+    (
+        "snapshot schedule data --hourly 24 --daily 14 --monthly 6",
+        "take and thin them by the clock",
+    ),
+    (
+        "snapshot schedule data --at 02:30",
+        "take the daily ones at night",
+    ),
     ("snapshot hold data@before-upgrade", "let nothing delete it"),
-    ("snapshot diff data before-upgrade", "list the changes since then"),
-    ("snapshot restore data before-upgrade /etc", "undo them in one directory"),
-    ("snapshot delete data a..b --dry-run", "show what deleting a range would free"),
-    ("quota set /mnt/projects/x --size 500G --files 1M", "limit a directory with all below it"),
+    (
+        "snapshot diff data before-upgrade",
+        "list the changes since then",
+    ),
+    (
+        "snapshot restore data before-upgrade /etc",
+        "undo them in one directory",
+    ),
+    (
+        "snapshot delete data a..b --dry-run",
+        "show what deleting a range would free",
+    ),
+    (
+        "quota set /mnt/projects/x --size 500G --files 1M",
+        "limit a directory with all below it",
+    ),
     ("quota set data --user 1000 --size 50G", "limit one user"),
-    ("quota set data --every-user --size 10G", "limit each of the others"),
+    (
+        "quota set data --every-user --size 10G",
+        "limit each of the others",
+    ),
     ("quota list data", "use and limits"),
     ("quota list", "the same for all file systems"),
     ("quota remove /mnt/projects/x", "end that quota"),
-    ("du /mnt/projects/x", "its space and its files, without a walk"),
-    ("kubernetes enable --default-class", "give each claim a volume of Pulsar"),
-    ("kubernetes export", "print the volumes for a rebuilt Kubernetes"),
+    (
+        "du /mnt/projects/x",
+        "its space and its files, without a walk",
+    ),
+    (
+        "kubernetes enable --default-class",
+        "give each claim a volume of Pulsar",
+    ),
+    (
+        "kubernetes export",
+        "print the volumes for a rebuilt Kubernetes",
+    ),
     ("kubernetes disable", "remove the driver, and keep the data"),
-    ("docker enable", "let 'docker volume create -d pulsar' work on all nodes"),
-    ("volume create db --size 10G --exclusive", "a volume for one node at a time"),
-    ("volume clone db@monday trial", "copy the state of a snapshot"),
+    (
+        "docker enable",
+        "let 'docker volume create -d pulsar' work on all nodes",
+    ),
+    (
+        "volume create db --size 10G --exclusive",
+        "a volume for one node at a time",
+    ),
+    (
+        "volume clone db@monday trial",
+        "copy the state of a snapshot",
+    ),
     ("volume list", "space, sizes and users"),
     ("volume resize db 20G", "let it grow"),
-    ("volume restore media/photos monday", "return the volume of a claim to a snapshot"),
+    (
+        "volume restore media/photos monday",
+        "return the volume of a claim to a snapshot",
+    ),
     ("volume remove trial", "delete it with its data"),
     ("volume path db", "find its files on this node"),
-    ("replicate add data ssh://b2/mnt/copy --every 15m", "keep a copy on the machine b2"),
-    ("replicate add data root@b2:/srv/copy --at 02:00 --rate 10M", "copy each night, at 10 MiB a second"),
+    (
+        "replicate add data ssh://b2/mnt/copy --every 15m",
+        "keep a copy on the machine b2",
+    ),
+    (
+        "replicate add data root@b2:/srv/copy --at 02:00 --rate 10M",
+        "copy each night, at 10 MiB a second",
+    ),
     ("replicate status", "the state of each copy"),
     ("replicate run data", "bring its copies up to date now"),
     ("replicate promote copy", "on b2: fail over"),
-    ("replicate demote data", "make it a replica, which programs can only read"),
-    ("replicate reverse copy a1:/mnt/data", "on b2: send the changes back"),
-    ("replicate remove data ssh://b2/mnt/copy", "end that, and leave the files on b2"),
-    ("send data@monday", "the whole snapshot, for a pipe into 'pulsar receive'"),
+    (
+        "replicate demote data",
+        "make it a replica, which programs can only read",
+    ),
+    (
+        "replicate reverse copy a1:/mnt/data",
+        "on b2: send the changes back",
+    ),
+    (
+        "replicate remove data ssh://b2/mnt/copy",
+        "end that, and leave the files on b2",
+    ),
+    (
+        "send data@monday",
+        "the whole snapshot, for a pipe into 'pulsar receive'",
+    ),
     ("send data@tuesday --from monday", "only the changes"),
     ("receive /srv/copy", "apply the stream on standard input"),
-    ("receive /srv/copy --state", "show what it has, and how to continue"),
+    (
+        "receive /srv/copy --state",
+        "show what it has, and how to continue",
+    ),
     ("allow --add www-data", "also run services as this user"),
-    ("allow --add root", "run any service, also units and addresses"),
-    ("allow --remove root", "name the services that this stops, and ask"),
-    ("ha add db --unit postgresql@15-main --dir /mnt/pg --ip 10.0.0.100", "a unit with an address"),
-    ("ha add job --dir /mnt/app --user app --after db -- ./worker", "a command that needs it"),
-    ("ha add solve --dir /mnt/job --keep 60s -- ./solve model.dat", "a computation that continues from checkpoints"),
+    (
+        "allow --add root",
+        "run any service, also units and addresses",
+    ),
+    (
+        "allow --remove root",
+        "name the services that this stops, and ask",
+    ),
+    (
+        "ha add db --unit postgresql@15-main --dir /mnt/pg --ip 10.0.0.100",
+        "a unit with an address",
+    ),
+    (
+        "ha add job --dir /mnt/app --user app --after db -- ./worker",
+        "a command that needs it",
+    ),
+    (
+        "ha add solve --dir /mnt/job --keep 60s -- ./solve model.dat",
+        "a computation that continues from checkpoints",
+    ),
     ("ha status", "all services, with their nodes"),
     ("ha logs db --follow", "print its output as it comes"),
     ("ha move db n2", "stop it, and start it on n2"),
-    ("kv add cache --listen 6379", "a store that redis-cli reaches on every node"),
-    ("kv export cache", "print commands that restore it through 'redis-cli --pipe'"),
-    ("troupe add sum --listen 7000 -- python3 /mnt/app/sum.py", "three members, and calls over HTTP"),
-    ("troupe call sum --id order-17 5", "a call that counts once, however often it is made"),
+    (
+        "kv add cache --listen 6379",
+        "a store that redis-cli reaches on every node",
+    ),
+    (
+        "kv export cache",
+        "print commands that restore it through 'redis-cli --pipe'",
+    ),
+    (
+        "troupe add sum --listen 7000 -- python3 /mnt/app/sum.py",
+        "three members, and calls over HTTP",
+    ),
+    (
+        "troupe call sum --id order-17 5",
+        "a call that counts once, however often it is made",
+    ),
     ("apply services.toml --dry-run", "print the plan"),
     ("apply --print", "print the present services as a file"),
     ("scrub start", "check all copies now"),
-    ("fsck data --repair --dry-run", "show the repairs, and change nothing"),
+    (
+        "fsck data --repair --dry-run",
+        "show the repairs, and change nothing",
+    ),
     ("gc start data --dry-run", "count the leaked blocks"),
     ("doctor -o report.txt", "write the report to this file"),
-    ("recover", "show what this node would lose alone, and change nothing"),
-    ("salvage /dev/sdb /dev/sdc --to /srv/saved", "copy all files from two disks"),
+    (
+        "recover",
+        "show what this node would lose alone, and change nothing",
+    ),
+    (
+        "salvage /dev/sdb /dev/sdc --to /srv/saved",
+        "copy all files from two disks",
+    ),
     ("debug dump /dev/sdb --log", "show a disk with its log"),
 ];
 
@@ -149,29 +320,50 @@ Options and examples:    pulsar COMMAND --help";
 /// The command `pulsar` with its whole help.
 pub(super) fn command() -> Command {
     let command = Cli::command();
-    let (heading, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let (heading, literal) = (
+        command.get_styles().get_header(),
+        command.get_styles().get_literal(),
+    );
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (group, names) in GROUPS {
         let _ = writeln!(template, "\n{heading}{group}:{heading:#}");
-        for below in names.iter().filter_map(|name| command.find_subcommand(name)) {
+        for below in names
+            .iter()
+            .filter_map(|name| command.find_subcommand(name))
+        {
             let about = below.get_about().unwrap_or_default();
-            let _ = writeln!(template, "  {literal}{:<10}{literal:#}  {about}", below.get_name());
+            let _ = writeln!(
+                template,
+                "  {literal}{:<10}{literal:#}  {about}",
+                below.get_name()
+            );
         }
     }
-    let _ = write!(template, "\n{heading}Options:{heading:#}\n{{options}}{{after-help}}");
-    command.help_template(template).after_help(FIRST_STEPS).mut_subcommands(|below| with_examples(below, ""))
+    let _ = write!(
+        template,
+        "\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
+    );
+    command
+        .help_template(template)
+        .after_help(FIRST_STEPS)
+        .mut_subcommands(|below| with_examples(below, ""))
 }
 
 /// `above` holds the names of the commands above this one, each followed by a space.
 fn with_examples(command: Command, above: &str) -> Command {
     let path = format!("{above}{} ", command.get_name());
-    // Each start of the program compares each command with each example, so the comparison allocates nothing.
+    // Each start of the program compares each command with each example, so the comparison
+    // allocates nothing.
     let name = path.trim_end();
-    let own = EXAMPLES.iter().filter(|(line, _)| *line == name || line.starts_with(&path));
+    let own = EXAMPLES
+        .iter()
+        .filter(|(line, _)| *line == name || line.starts_with(&path));
     let width = own.clone().map(|(line, _)| line.len()).max();
     let command = command.mut_subcommands(|below| with_examples(below, &path));
     let Some(width) = width else { return command };
-    let lines: Vec<String> = own.map(|(line, effect)| format!("  pulsar {line:width$}  # {effect}")).collect();
+    let lines: Vec<String> = own
+        .map(|(line, effect)| format!("  pulsar {line:width$}  # {effect}"))
+        .collect();
     command.after_help(format!("Examples:\n{}", lines.join("\n")))
 }
 
@@ -182,7 +374,10 @@ pub(super) fn suggest_dev_on(command: &Command, error: &mut clap::Error) {
     if command.find_subcommand(&name).is_some() && text(ContextKind::Usage).contains(" dev") {
         let tip = format!("to run it on the first node: 'pulsar dev on 1 {name}'");
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![tip.into()]),
+        );
     }
 }
 
@@ -193,8 +388,16 @@ mod tests {
     #[test]
     fn commands_have_a_group_and_examples() {
         let command = command();
-        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
-        let visible = || command.get_subcommands().filter(|below| !below.is_hide_set());
+        let mut grouped: Vec<&str> = GROUPS
+            .iter()
+            .flat_map(|(_, names)| *names)
+            .copied()
+            .collect();
+        let visible = || {
+            command
+                .get_subcommands()
+                .filter(|below| !below.is_hide_set())
+        };
         assert!(visible().all(|below| below.get_after_help().is_some()));
         let mut names: Vec<&str> = visible().map(Command::get_name).collect();
         grouped.sort_unstable();
@@ -205,7 +408,8 @@ mod tests {
     #[test]
     fn examples_are_valid_commands() {
         for (line, _) in EXAMPLES {
-            let parsed = command().try_get_matches_from(["pulsar"].into_iter().chain(line.split(' ')));
+            let parsed =
+                command().try_get_matches_from(["pulsar"].into_iter().chain(line.split(' ')));
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
         }
     }
@@ -213,11 +417,17 @@ mod tests {
     #[test]
     fn dev_points_to_dev_on() {
         let said = |above| {
-            let mut error = command().try_get_matches_from(["pulsar", above, "top"]).unwrap_err();
+            let mut error = command()
+                .try_get_matches_from(["pulsar", above, "top"])
+                .unwrap_err();
             suggest_dev_on(&command(), &mut error);
             error.to_string()
         };
-        assert!(said("dev").contains("'pulsar dev on 1 top'") && !said("dev").contains("stop"), "{}", said("dev"));
+        assert!(
+            said("dev").contains("'pulsar dev on 1 top'") && !said("dev").contains("stop"),
+            "{}",
+            said("dev")
+        );
         assert!(!said("fs").contains("dev on"));
     }
 }

@@ -1,4 +1,5 @@
-//! `pulsar kubernetes`. It changes Kubernetes only through `kubectl`, so Pulsar never reads or stores an administrator's credentials.
+//! `pulsar kubernetes`. It changes Kubernetes only through `kubectl`, so Pulsar never reads or
+//! stores an administrator's credentials.
 
 use super::Place;
 use super::volume::{self, failure};
@@ -21,7 +22,8 @@ const NODE_LOOKS: u32 = 10;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum KubernetesCommand {
-    /// Create the storage class 'pulsar', and start the driver on all nodes. Run it on one node where kubectl works
+    /// Create the storage class 'pulsar', and start the driver on all nodes. Run it on one node
+    /// where kubectl works
     Enable {
         /// Also give the class to the claims that name none
         #[arg(long)]
@@ -32,9 +34,11 @@ pub(super) enum KubernetesCommand {
         #[command(flatten)]
         kubectl: Kubectl,
     },
-    /// Stop the driver, and remove its objects. It refuses while a pod uses a volume, and deletes no data
+    /// Stop the driver, and remove its objects. It refuses while a pod uses a volume, and deletes
+    /// no data
     Disable(Kubectl),
-    /// Print PersistentVolumes that give a rebuilt Kubernetes its volumes back, for 'kubectl apply -f -'
+    /// Print PersistentVolumes that give a rebuilt Kubernetes its volumes back, for 'kubectl apply
+    /// -f -'
     Export {
         /// Only the volumes of this file system, such as the copy at a second site [default: all]
         fs: Option<String>,
@@ -55,47 +59,78 @@ impl Kubectl {
         let mut command = Command::new(words.next().unwrap_or_default());
         let mut run = || {
             // A pipe could fill up before kubectl reads.
-            let mut input = std::fs::File::from(rustix::fs::memfd_create("objects", rustix::fs::MemfdFlags::CLOEXEC)?);
+            let mut input = std::fs::File::from(rustix::fs::memfd_create(
+                "objects",
+                rustix::fs::MemfdFlags::CLOEXEC,
+            )?);
             input.write_all(setup::list(objects).to_string().as_bytes())?;
             input.rewind()?;
             command.args(&mut words).args(args).stdin(input).output()
         };
-        let output = run().context(|| format!("cannot run {:?} (--kubectl names another command)", self.command))?;
+        let output = run().context(|| {
+            format!(
+                "cannot run {:?} (--kubectl names another command)",
+                self.command
+            )
+        })?;
         if !output.status.success() {
             let why = String::from_utf8_lossy(&output.stderr);
-            bail!("'{} {}' failed: {}", self.command, args[0], why.trim().lines().last().unwrap_or("it gives no reason"));
+            bail!(
+                "'{} {}' failed: {}",
+                self.command,
+                args[0],
+                why.trim().lines().last().unwrap_or("it gives no reason")
+            );
         }
         Ok(String::from_utf8_lossy(&output.stdout).into())
     }
 
     fn items(&self, what: &[&str]) -> Outcome<Vec<Value>> {
         let text = self.run(&[&["get"], what, &["-o", "json"]].concat(), &[])?;
-        let list: Value = serde_json::from_str(&text).context(|| format!("cannot read kubectl's list of {}", what[0]))?;
+        let list: Value = serde_json::from_str(&text)
+            .context(|| format!("cannot read kubectl's list of {}", what[0]))?;
         Ok(list["items"].as_array().cloned().unwrap_or_default())
     }
 
     fn has_snapshots(&self) -> Outcome<bool> {
-        Ok(self.run(&["api-versions"], &[])?.lines().any(|line| line == SNAPSHOT_API))
+        Ok(self
+            .run(&["api-versions"], &[])?
+            .lines()
+            .any(|line| line == SNAPSHOT_API))
     }
 
     /// Returns the token, and the certificates of the authorities.
     fn secret(&self) -> Outcome<(String, String)> {
         let template = r#"go-template={{with .data}}{{base64decode .token}} {{index . "ca.crt" | base64decode}}{{end}}"#;
         for _ in 0..TOKEN_LOOKS {
-            if let Some((token, authority)) =
-                self.run(&["get", "secret", NAME, "-n", NAMESPACE, "-o", template], &[])?.split_once(' ')
+            if let Some((token, authority)) = self
+                .run(
+                    &["get", "secret", NAME, "-n", NAMESPACE, "-o", template],
+                    &[],
+                )?
+                .split_once(' ')
             {
                 return Ok((token.into(), authority.into()));
             }
             std::thread::sleep(PAUSE);
         }
-        bail!("Kubernetes has put no token into the secret {NAMESPACE}/{NAME}; check that its controller manager runs");
+        bail!(
+            "Kubernetes has put no token into the secret {NAMESPACE}/{NAME}; check that its \
+             controller manager runs"
+        );
     }
 
     /// The Kubernetes nodes whose kubelets do not know the driver.
     fn nodes_without_driver(&self) -> Outcome<Vec<String>> {
-        let has_driver = |node: &Value| each(&node["spec"]["drivers"]).any(|driver| driver["name"] == DRIVER);
-        Ok(self.items(&["csinodes"])?.iter().filter(|node| !has_driver(node)).filter_map(name_of).map(String::from).collect())
+        let has_driver =
+            |node: &Value| each(&node["spec"]["drivers"]).any(|driver| driver["name"] == DRIVER);
+        Ok(self
+            .items(&["csinodes"])?
+            .iter()
+            .filter(|node| !has_driver(node))
+            .filter_map(name_of)
+            .map(String::from)
+            .collect())
     }
 }
 
@@ -107,17 +142,33 @@ fn name_of(object: &Value) -> Option<&str> {
     object["metadata"]["name"].as_str()
 }
 
-/// The API servers. The one that kubectl uses comes last, unless it is on the loopback address, as that of k3s is.
+/// The API servers. The one that kubectl uses comes last, unless it is on the loopback address, as
+/// that of k3s is.
 fn servers(slices: &[Value], url: &str) -> Vec<String> {
     let mut all = Vec::new();
     for slice in slices {
-        let port = slice["ports"][0]["port"].as_u64().and_then(|port| u16::try_from(port).ok());
+        let port = slice["ports"][0]["port"]
+            .as_u64()
+            .and_then(|port| u16::try_from(port).ok());
         let addresses = each(&slice["endpoints"]).flat_map(|endpoint| each(&endpoint["addresses"]));
-        all.extend(addresses.filter_map(|address| Some(SocketAddr::new(address.as_str()?.parse().ok()?, port?).to_string())));
+        all.extend(addresses.filter_map(|address| {
+            Some(SocketAddr::new(address.as_str()?.parse().ok()?, port?).to_string())
+        }));
     }
-    if let Some(own) = url.strip_prefix("https://").map(|own| own.trim_end_matches('/')).filter(|own| !own.contains('/')) {
-        let (host, port) = own.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((own, "443"));
-        let is_local = host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    if let Some(own) = url
+        .strip_prefix("https://")
+        .map(|own| own.trim_end_matches('/'))
+        .filter(|own| !own.contains('/'))
+    {
+        let (host, port) = own
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.ends_with(']'))
+            .unwrap_or((own, "443"));
+        let is_local = host == "localhost"
+            || host
+                .trim_matches(['[', ']'])
+                .parse()
+                .is_ok_and(|ip: IpAddr| ip.is_loopback());
         all.extend(Some(format!("{host}:{port}")).filter(|own| !is_local && !all.contains(own)));
     }
     all
@@ -125,22 +176,40 @@ fn servers(slices: &[Value], url: &str) -> Vec<String> {
 
 pub(super) fn run(place: &Place, command: KubernetesCommand) -> Outcome<u8> {
     match command {
-        KubernetesCommand::Enable { default_class, print: true, kubectl } => {
-            json(&setup::list(&setup::objects(default_class, kubectl.has_snapshots().unwrap_or(false))))?;
+        KubernetesCommand::Enable {
+            default_class,
+            print: true,
+            kubectl,
+        } => {
+            json(&setup::list(&setup::objects(
+                default_class,
+                kubectl.has_snapshots().unwrap_or(false),
+            )))?;
         }
-        KubernetesCommand::Enable { default_class, kubectl, .. } => enable(place, &kubectl, default_class)?,
+        KubernetesCommand::Enable {
+            default_class,
+            kubectl,
+            ..
+        } => enable(place, &kubectl, default_class)?,
         KubernetesCommand::Disable(kubectl) => disable(place, &kubectl)?,
         KubernetesCommand::Export { fs } => {
             let volumes = volume::open(place)?;
             let all = fs.map_or_else(|| volumes.filesystems(), |fs| Ok(vec![fs]));
-            json(&setup::list(&all.and_then(|all| setup::export(&volumes, &all)).map_err(failure)?))?;
+            json(&setup::list(
+                &all.and_then(|all| setup::export(&volumes, &all))
+                    .map_err(failure)?,
+            ))?;
         }
     }
     Ok(0)
 }
 
 fn stored(place: &Place) -> Outcome<Option<Setting>> {
-    Ok(volume::open(place)?.daemon.setting(PART).map_err(failure)?.and_then(|text| serde_json::from_str(&text).ok()))
+    Ok(volume::open(place)?
+        .daemon
+        .setting(PART)
+        .map_err(failure)?
+        .and_then(|text| serde_json::from_str(&text).ok()))
 }
 
 fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<()> {
@@ -155,24 +224,70 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
     objects.retain(|object| class.is_none() || object["kind"] != "StorageClass");
     kubectl.run(&["apply", "-f", "-"], &objects)?;
     let (token, authority) = kubectl.secret()?;
-    let slices = kubectl.items(&["endpointslices", "-n", "default", "-l", "kubernetes.io/service-name=kubernetes"])?;
-    let url =
-        kubectl.run(&["config", "view", "--minify", "-o", "jsonpath={.clusters[0].cluster.server}"], &[]).unwrap_or_default();
-    let setting = Setting { servers: servers(&slices, &url), authority, token, has_snapshots };
+    let slices = kubectl.items(&[
+        "endpointslices",
+        "-n",
+        "default",
+        "-l",
+        "kubernetes.io/service-name=kubernetes",
+    ])?;
+    let url = kubectl
+        .run(
+            &[
+                "config",
+                "view",
+                "--minify",
+                "-o",
+                "jsonpath={.clusters[0].cluster.server}",
+            ],
+            &[],
+        )
+        .unwrap_or_default();
+    let setting = Setting {
+        servers: servers(&slices, &url),
+        authority,
+        token,
+        has_snapshots,
+    };
     if setting.servers.is_empty() {
-        bail!("the service default/kubernetes has no endpoint, so the other nodes cannot find an API server");
+        bail!(
+            "the service default/kubernetes has no endpoint, so the other nodes cannot find an \
+             API server"
+        );
     }
-    if old.is_some_and(|old| old.authority != setting.authority && old.check().is_ok() && !shares_server(&old, &setting)) {
-        bail!("the driver serves another Kubernetes; run 'pulsar kubernetes disable' with the kubectl of that one first");
+    if old.is_some_and(|old| {
+        old.authority != setting.authority && old.check().is_ok() && !shares_server(&old, &setting)
+    }) {
+        bail!(
+            "the driver serves another Kubernetes; run 'pulsar kubernetes disable' with the \
+             kubectl of that one first"
+        );
     }
     if is_default_class {
-        kubectl.run(&["annotate", "--overwrite", "storageclass", NAME, &format!("{DEFAULT_CLASS}=true")], &[])?;
+        kubectl.run(
+            &[
+                "annotate",
+                "--overwrite",
+                "storageclass",
+                NAME,
+                &format!("{DEFAULT_CLASS}=true"),
+            ],
+            &[],
+        )?;
     }
     say!(
         "Kubernetes has the storage class {NAME}{}",
-        if has_snapshots { ", and a class of that name for VolumeSnapshots" } else { "" }
+        if has_snapshots {
+            ", and a class of that name for VolumeSnapshots"
+        } else {
+            ""
+        }
     );
-    let members = volume::enable(place, PART, &serde_json::to_string(&setting).context(|| "cannot encode the setting".into())?)?;
+    let members = volume::enable(
+        place,
+        PART,
+        &serde_json::to_string(&setting).context(|| "cannot encode the setting".into())?,
+    )?;
     if let Err(error) = setting.check() {
         bail!("{error}. Each node keeps trying; see 'pulsar status'");
     }
@@ -196,29 +311,47 @@ fn enable(place: &Place, kubectl: &Kubectl, is_default_class: bool) -> Outcome<(
 
 /// A Kubernetes that has renewed its authority still has its servers.
 fn shares_server(old: &Setting, new: &Setting) -> bool {
-    old.servers.iter().any(|server| new.servers.contains(server))
+    old.servers
+        .iter()
+        .any(|server| new.servers.contains(server))
 }
 
 fn disable(place: &Place, kubectl: &Kubectl) -> Outcome<()> {
     volume::disable(place, PART)?;
     let remove = || {
-        kubectl.run(&["delete", "--ignore-not-found", "-f", "-"], &setup::objects(false, kubectl.has_snapshots()?))?;
+        kubectl.run(
+            &["delete", "--ignore-not-found", "-f", "-"],
+            &setup::objects(false, kubectl.has_snapshots()?),
+        )?;
         // Without the driver, nobody could delete a PersistentVolume that has its finalizer.
         let mut own = kubectl.items(&["persistentvolumes"])?;
         own.retain(|volume| {
-            volume["spec"]["csi"]["driver"] == DRIVER && each(&volume["metadata"]["finalizers"]).any(|own| own == FINALIZER)
+            volume["spec"]["csi"]["driver"] == DRIVER
+                && each(&volume["metadata"]["finalizers"]).any(|own| own == FINALIZER)
         });
         if !own.is_empty() {
             let patch = serde_json::json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}}).to_string();
             kubectl.run(&["patch", "-f", "-", "-p", &patch], &own)?;
         }
         if !kubectl.items(&["nodes", "-l", NODE_LABEL])?.is_empty() {
-            kubectl.run(&["label", "nodes", "-l", NODE_LABEL, &format!("{NODE_LABEL}-")], &[])?;
+            kubectl.run(
+                &[
+                    "label",
+                    "nodes",
+                    "-l",
+                    NODE_LABEL,
+                    &format!("{NODE_LABEL}-"),
+                ],
+                &[],
+            )?;
         }
         Outcome::Ok(())
     };
     if let Err(why) = remove() {
-        bail!("the driver's objects remain in Kubernetes: {why}. Run this command again where kubectl works");
+        bail!(
+            "the driver's objects remain in Kubernetes: {why}. Run this command again where \
+             kubectl works"
+        );
     }
     say!("removed the storage class {NAME} and the driver's account from Kubernetes");
     Ok(())
@@ -232,21 +365,36 @@ mod tests {
 
     #[test]
     fn only_shared_addresses_are_servers() {
-        let slices =
-            [json!({"ports": [{"port": 6443}], "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["fd00::2", "x"]}]})];
+        let slices = [
+            json!({"ports": [{"port": 6443}], "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["fd00::2", "x"]}]}),
+        ];
         let last = |url| servers(&slices, url).pop().unwrap();
-        for url in
-            ["https://127.0.0.1:6443", "https://[::1]", "https://localhost:1", "https://10.0.0.1:6443", "https://a/k8s/c", ""]
-        {
-            assert_eq!(servers(&slices, url), ["10.0.0.1:6443", "[fd00::2]:6443"], "{url}");
+        for url in [
+            "https://127.0.0.1:6443",
+            "https://[::1]",
+            "https://localhost:1",
+            "https://10.0.0.1:6443",
+            "https://a/k8s/c",
+            "",
+        ] {
+            assert_eq!(
+                servers(&slices, url),
+                ["10.0.0.1:6443", "[fd00::2]:6443"],
+                "{url}"
+            );
         }
-        assert_eq!([last("https://api.example/"), last("https://[fd00::9]")], ["api.example:443", "[fd00::9]:443"]);
+        assert_eq!(
+            [last("https://api.example/"), last("https://[fd00::9]")],
+            ["api.example:443", "[fd00::9]:443"]
+        );
     }
 
     /// The crate `volumes` does not know the fuzzer.
     #[test]
     fn the_drivers_decoders_survive_mutations() {
         let all = volumes::kubernetes::decoders::all().into_iter();
-        fuzz::check(&Vec::from_iter(all.map(|(name, decode, samples)| fuzz::Decoder::new(name, decode, samples))));
+        fuzz::check(&Vec::from_iter(all.map(|(name, decode, samples)| {
+            fuzz::Decoder::new(name, decode, samples)
+        })));
     }
 }

@@ -57,7 +57,8 @@ pub(super) struct AddArgs {
     /// The port on every node. Any other host than the default 127.0.0.1 needs a password
     #[arg(long, value_name = "[HOST:]PORT", value_parser = spec::listen)]
     listen: SocketAddr,
-    /// The number of parts, each with an owner of its own. It never changes. With several, the keys of one command need one {tag}
+    /// The number of parts, each with an owner of its own. It never changes. With several, the keys
+    /// of one command need one {tag}
     #[arg(long, value_name = "N", default_value_t = 1)]
     partitions: u16,
     /// The memory at which the store refuses to grow
@@ -66,27 +67,50 @@ pub(super) struct AddArgs {
     /// A file with the clients' password. The cluster keeps only its hash
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// The nodes that may own partitions, the preferred ones first: names or labels, such as n1,n2 or rack=a [default: all]
+    /// The nodes that may own partitions, the preferred ones first: names or labels, such as n1,n2
+    /// or rack=a [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     on: Vec<String>,
 }
 
 pub(super) fn read_password(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map(|_| bytes).map_err(|error| format!("cannot read the password in {path:?}: {error}"))
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.map(|_| bytes)
+        .map_err(|error| format!("cannot read the password in {path:?}: {error}"))
 }
 
 impl AddArgs {
     fn order(self) -> Outcome<Order> {
-        let AddArgs { name, listen, partitions, max_memory: Size(max_memory), password_file, on } = self;
+        let AddArgs {
+            name,
+            listen,
+            partitions,
+            max_memory: Size(max_memory),
+            password_file,
+            on,
+        } = self;
         let refuse = |why: String| Failure::new(format!("store {name}: {why}"));
-        let password = password_file.map(|path| spec::password(&name, &read_password(&path)?)).transpose().map_err(refuse)?;
+        let password = password_file
+            .map(|path| spec::password(&name, &read_password(&path)?))
+            .transpose()
+            .map_err(refuse)?;
         let (store, on) = (
-            StoreSpec { partitions, max_memory, ..StoreSpec::default() },
+            StoreSpec {
+                partitions,
+                max_memory,
+                ..StoreSpec::default()
+            },
             on.iter().map(|selector| selector.trim().into()).collect(),
         );
-        let spec = Spec { store: Some(store), listen: Some(listen), password, on, ..Spec::default() };
+        let spec = Spec {
+            store: Some(store),
+            listen: Some(listen),
+            password,
+            on,
+            ..Spec::default()
+        };
         let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
         Ok(Order::Add(name, spec.into()))
     }
@@ -124,22 +148,48 @@ pub(super) fn print_output(place: &Place, order: Order) -> Outcome<u8> {
         }
         _ => {}
     })?;
-    written.and_then(|()| out.flush()).context(|| "cannot write the output".into()).map(|()| 0)
+    written
+        .and_then(|()| out.flush())
+        .context(|| "cannot write the output".into())
+        .map(|()| 0)
 }
 
 fn show(items: &[ServiceStatus], is_one: bool) {
     let figures = |parts: &[PartitionStatus]| {
         let sum = |figure: fn(&PartitionStatus) -> u64| parts.iter().map(figure).sum::<u64>();
-        let mut nodes = Vec::from_iter(parts.iter().map(|part| part.node.as_deref().unwrap_or("-")));
+        let mut nodes =
+            Vec::from_iter(parts.iter().map(|part| part.node.as_deref().unwrap_or("-")));
         nodes.sort_unstable();
         nodes.dedup();
-        let memory = format!("{} of {}", human(sum(|part| part.bytes)), human(sum(|part| part.max_bytes)));
+        let memory = format!(
+            "{} of {}",
+            human(sum(|part| part.bytes)),
+            human(sum(|part| part.max_bytes))
+        );
         // Only an owner that serves knows its figures.
-        let known = |figure| if parts.iter().all(|part| part.state == ServiceState::Running) { figure } else { "-".into() };
-        [nodes.join(","), known(sum(|part| part.keys).to_string()), known(memory)]
+        let known = |figure| {
+            if parts.iter().all(|part| part.state == ServiceState::Running) {
+                figure
+            } else {
+                "-".into()
+            }
+        };
+        [
+            nodes.join(","),
+            known(sum(|part| part.keys).to_string()),
+            known(memory),
+        ]
     };
     let mut rows = Vec::new();
-    for ServiceStatus { name, state, listen, reason, partitions, .. } in items {
+    for ServiceStatus {
+        name,
+        state,
+        listen,
+        reason,
+        partitions,
+        ..
+    } in items
+    {
         let [owners, keys, memory] = figures(partitions);
         rows.push(vec![
             name.clone(),
@@ -150,10 +200,25 @@ fn show(items: &[ServiceStatus], is_one: bool) {
             listen.clone().unwrap_or_default(),
             reason.clone(),
         ]);
-        for (index, part) in partitions.iter().enumerate().filter(|_| is_one && partitions.len() > 1) {
+        for (index, part) in partitions
+            .iter()
+            .enumerate()
+            .filter(|_| is_one && partitions.len() > 1)
+        {
             let [owner, keys, memory] = figures(std::slice::from_ref(part));
-            rows.push(vec![format!("  partition {index}"), part.state.to_string(), owner, keys, memory]);
+            rows.push(vec![
+                format!("  partition {index}"),
+                part.state.to_string(),
+                owner,
+                keys,
+                memory,
+            ]);
         }
     }
-    table(&["NAME", "STATE", "OWNERS", "KEYS", "MEMORY", "LISTEN", "REASON"], rows);
+    table(
+        &[
+            "NAME", "STATE", "OWNERS", "KEYS", "MEMORY", "LISTEN", "REASON",
+        ],
+        rows,
+    );
 }

@@ -1,4 +1,5 @@
-//! `node remove`, `disk remove`, `drain`, `disk adopt`, `fs delete`: commands that remove something from the cluster, or move it.
+//! `node remove`, `disk remove`, `drain`, `disk adopt`, `fs delete`: commands that remove something
+//! from the cluster, or move it.
 
 use super::Place;
 use super::cluster::{CHANGE, say_done};
@@ -34,7 +35,10 @@ pub(super) struct HowToDrain {
 /// Sends the request to the daemon, and shows its consequences and its progress.
 pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
     let (mut told, mut has_notes) = (false, false);
-    let previews_moves = matches!(request, Request::Drain { dry_run: true, .. } | Request::DiskRemove { dry_run: true, .. });
+    let previews_moves = matches!(
+        request,
+        Request::Drain { dry_run: true, .. } | Request::DiskRemove { dry_run: true, .. }
+    );
     let answer = place.call_with_bar(request, CHANGE, |bar, answer| match answer {
         Answer::Note { text } => {
             has_notes = true;
@@ -42,7 +46,10 @@ pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
         }
         Answer::Progress { text, done, total } => {
             if !std::mem::replace(&mut told, true) {
-                say!("the cluster finishes this even if you interrupt the command; 'pulsar status' shows the progress");
+                say!(
+                    "the cluster finishes this even if you interrupt the command; 'pulsar status' \
+                     shows the progress"
+                );
             }
             bar.show(&text, done, total);
         }
@@ -54,13 +61,32 @@ pub(super) fn watch(place: &Place, request: Request) -> Outcome<u8> {
     say_done(answer)
 }
 
-pub(super) fn drain(place: &Place, target: DrainTarget, HowToDrain { dry_run, cancel }: HowToDrain) -> Outcome<u8> {
-    watch(place, Request::Drain { target, dry_run, cancel })
+pub(super) fn drain(
+    place: &Place,
+    target: DrainTarget,
+    HowToDrain { dry_run, cancel }: HowToDrain,
+) -> Outcome<u8> {
+    watch(
+        place,
+        Request::Drain {
+            target,
+            dry_run,
+            cancel,
+        },
+    )
 }
 
 pub(super) fn adopt(place: &Place, path: &Path, dry_run: bool) -> Outcome<u8> {
-    let path = std::path::absolute(path).context(|| format!("cannot resolve the path {}", path.display()))?;
-    watch(place, if dry_run { Request::DiskAdoptDryRun { path } } else { Request::DiskAdopt { path } })
+    let path = std::path::absolute(path)
+        .context(|| format!("cannot resolve the path {}", path.display()))?;
+    watch(
+        place,
+        if dry_run {
+            Request::DiskAdoptDryRun { path }
+        } else {
+            Request::DiskAdopt { path }
+        },
+    )
 }
 
 pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) -> Outcome<u8> {
@@ -70,22 +96,45 @@ pub(super) fn filesystem(place: &Place, name: String, yes: bool, dry_run: bool) 
     watch(place, Request::FsDelete { fs: name, dry_run })
 }
 
-pub(super) fn set(place: &Place, name: String, setting: FsSetting, yes: bool, dry_run: bool) -> Outcome<u8> {
+pub(super) fn set(
+    place: &Place,
+    name: String,
+    setting: FsSetting,
+    yes: bool,
+    dry_run: bool,
+) -> Outcome<u8> {
     let may_ask = !yes && !dry_run && std::io::stdin().is_terminal();
     if may_ask && matches!(setting, FsSetting::Copies(1)) && has_spare_copies(place, &name)? {
-        confirm(&format!("With one copy, file system {name} loses data when any of its disks fails."))?;
+        confirm(&format!(
+            "With one copy, file system {name} loses data when any of its disks fails."
+        ))?;
     }
-    watch(place, Request::FsSet { fs: name, setting, dry_run })
+    watch(
+        place,
+        Request::FsSet {
+            fs: name,
+            setting,
+            dry_run,
+        },
+    )
 }
 
 fn has_spare_copies(place: &Place, name: &str) -> Outcome<bool> {
     let status = expect_answer!(place.client()?.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
-    Ok(status.filesystems.iter().any(|fs| fs.name == name && fs.copies > 1))
+    Ok(status
+        .filesystems
+        .iter()
+        .any(|fs| fs.name == name && fs.copies > 1))
 }
 
 /// States a consequence, and fails unless the user accepts it.
 pub(super) fn confirm(consequence: &str) -> Outcome<()> {
-    if !matches!(ask(&format!("{consequence} Continue? [y/N]"))?.to_lowercase().as_str(), "y" | "yes") {
+    if !matches!(
+        ask(&format!("{consequence} Continue? [y/N]"))?
+            .to_lowercase()
+            .as_str(),
+        "y" | "yes"
+    ) {
         bail!("nothing was changed");
     }
     Ok(())
@@ -94,16 +143,28 @@ pub(super) fn confirm(consequence: &str) -> Outcome<()> {
 /// Asks the user to type the name again.
 pub(super) fn confirm_deletion(kind: &str, name: &str) -> Outcome<()> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::new(format!("this deletes {kind} {name} with all its data: add --yes to confirm")).code(EXIT_USAGE));
+        return Err(Failure::new(format!(
+            "this deletes {kind} {name} with all its data: add --yes to confirm"
+        ))
+        .code(EXIT_USAGE));
     }
-    let typed = ask(&format!("This deletes {kind} {name} with all its data, on all nodes. Type its name to confirm:"))?;
-    if typed == name { Ok(()) } else { Err(Failure::new("the names differ, so nothing was deleted")) }
+    let typed = ask(&format!(
+        "This deletes {kind} {name} with all its data, on all nodes. Type its name to confirm:"
+    ))?;
+    if typed == name {
+        Ok(())
+    } else {
+        Err(Failure::new("the names differ, so nothing was deleted"))
+    }
 }
 
 fn ask(question: &str) -> Outcome<String> {
     eprint!("{question} ");
     let _ = std::io::stderr().flush();
     let mut typed = String::new();
-    std::io::stdin().lock().read_line(&mut typed).context(|| "cannot read the confirmation".into())?;
+    std::io::stdin()
+        .lock()
+        .read_line(&mut typed)
+        .context(|| "cannot read the confirmation".into())?;
     Ok(typed.trim().into())
 }

@@ -19,13 +19,21 @@ pub(super) fn run(place: &Place, as_json: bool) -> Outcome<u8> {
     } else if report.locks.is_empty() {
         say!("no locks");
     } else {
-        table(&["STATE", "FOR", "NODE", "PID", "COMMAND", "LOCK", "BYTES", "FILE"], report.locks.iter().map(row));
+        table(
+            &[
+                "STATE", "FOR", "NODE", "PID", "COMMAND", "LOCK", "BYTES", "FILE",
+            ],
+            report.locks.iter().map(row),
+        );
     }
     if report.omitted > 0 {
         eprintln!("the list omits {} more locks", report.omitted);
     }
     for node in &report.silent {
-        eprintln!("the list lacks the locks of node {node}: it does not answer, or runs an older version; see 'pulsar status'");
+        eprintln!(
+            "the list lacks the locks of node {node}: it does not answer, or runs an older \
+             version; see 'pulsar status'"
+        );
     }
     Ok(0)
 }
@@ -37,12 +45,22 @@ fn row(lock: &Lock) -> Vec<String> {
         lock.node.clone(),
         lock.pid.to_string(),
         lock.command.clone().unwrap_or_else(|| "-".into()),
-        format!("{} {}", lock.call, if lock.exclusive { "write" } else { "read" }),
+        format!(
+            "{} {}",
+            lock.call,
+            if lock.exclusive { "write" } else { "read" }
+        ),
         match (lock.start, lock.end) {
             (0, None) => "all".into(),
             (start, None) => format!("{start}-end"),
             (start, Some(end)) => format!("{start}-{end}"),
         },
-        format!("{}:{}", lock.fs, lock.path.clone().unwrap_or_else(|| format!("inode {}", lock.inode))),
+        format!(
+            "{}:{}",
+            lock.fs,
+            lock.path
+                .clone()
+                .unwrap_or_else(|| format!("inode {}", lock.inode))
+        ),
     ]
 }

@@ -1,4 +1,5 @@
-//! Decides what the login of another site may do: only receive into one directory, or also make that a replica.
+//! Decides what the login of another site may do: only receive into one directory, or also make
+//! that a replica.
 //!
 //! Invariant: a restricted login starts no shell, and chooses neither a directory nor the settings.
 
@@ -23,7 +24,8 @@ pub(super) struct Login {
     demote: bool,
 }
 
-/// Splits a command as a shell does, as far as the daemon uses quotes. `None` if a quote does not end.
+/// Splits a command as a shell does, as far as the daemon uses quotes. `None` if a quote does not
+/// end.
 fn words(command: &str) -> Option<Vec<String>> {
     let (mut words, mut word, mut letters) = (Vec::new(), None::<String>, command.chars());
     while let Some(letter) = letters.next() {
@@ -44,10 +46,20 @@ fn words(command: &str) -> Option<Vec<String>> {
 
 /// The arguments of a command, if a key that is restricted to a directory may run it.
 fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
-    let refusal = || Failure::new(format!("this key may only run 'pulsar receive' for {}", dir.display()));
-    let words = words(command).filter(|words| words.get(1).is_some_and(|verb| verb == "receive")).ok_or_else(refusal)?;
-    let found = ReceiveArgs::augment_args(clap::Command::new("receive")).try_get_matches_from(&words[1..]);
-    let mut args = found.and_then(|found| ReceiveArgs::from_arg_matches(&found)).map_err(|_| refusal())?;
+    let refusal = || {
+        Failure::new(format!(
+            "this key may only run 'pulsar receive' for {}",
+            dir.display()
+        ))
+    };
+    let words = words(command)
+        .filter(|words| words.get(1).is_some_and(|verb| verb == "receive"))
+        .ok_or_else(refusal)?;
+    let found =
+        ReceiveArgs::augment_args(clap::Command::new("receive")).try_get_matches_from(&words[1..]);
+    let mut args = found
+        .and_then(|found| ReceiveArgs::from_arg_matches(&found))
+        .map_err(|_| refusal())?;
     // The source chooses the links in the copy, so a path below the directory could lead anywhere.
     if args.dir != dir || args.empty_aside {
         return Err(refusal());
@@ -61,11 +73,17 @@ fn confine(command: &str, dir: &std::path::Path) -> Outcome<ReceiveArgs> {
 
 pub(super) fn receive(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     if args.login.restrict {
-        return receive::run(place, &confine(&std::env::var(WANTED).unwrap_or_default(), &args.dir)?);
+        return receive::run(
+            place,
+            &confine(&std::env::var(WANTED).unwrap_or_default(), &args.dir)?,
+        );
     }
     if args.login.demote {
         let Some(site) = Site::of(place, &args.dir)?.filter(Site::is_root) else {
-            bail!("{} is not the root of a file system of Pulsar", args.dir.display());
+            bail!(
+                "{} is not the root of a file system of Pulsar",
+                args.dir.display()
+            );
         };
         ask_text(&site.client, Order::Demote { fs: site.fs })?;
     }
@@ -79,8 +97,14 @@ mod tests {
     #[test]
     fn a_restricted_key_only_receives() {
         let run = |command| confine(command, std::path::Path::new("/srv/a b's"));
-        for command in [r"pulsar receive --json --force '/srv/a b'\''s'", r"'/opt/my pulsar' receive --state /srv/a\ b\'s/"] {
-            assert!(run(command).is_ok_and(|args| args.login.restrict), "{command}");
+        for command in [
+            r"pulsar receive --json --force '/srv/a b'\''s'",
+            r"'/opt/my pulsar' receive --state /srv/a\ b\'s/",
+        ] {
+            assert!(
+                run(command).is_ok_and(|args| args.login.restrict),
+                "{command}"
+            );
         }
         let others = [
             "",
@@ -95,6 +119,8 @@ mod tests {
             r"pulsar receive --empty-aside '/srv/a b'\''s'",
             "pulsar receive '/srv/a b",
         ];
-        others.into_iter().for_each(|command| assert!(run(command).is_err(), "{command}"));
+        others
+            .into_iter()
+            .for_each(|command| assert!(run(command).is_err(), "{command}"));
     }
 }

@@ -25,7 +25,8 @@ pub(super) struct LossesArgs {
 
 #[derive(Debug, Subcommand)]
 enum LossesVerb {
-    /// Acknowledge all losses: clear the problem on all nodes, and let the affected programs continue
+    /// Acknowledge all losses: clear the problem on all nodes, and let the affected programs
+    /// continue
     Ack,
 }
 
@@ -36,16 +37,24 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
     };
     let answer = place.client()?.call(request, TIME_MAX)?;
     if matches!(&answer, Answer::Losses(report) if !report.current) {
-        eprintln!("this node is outside the majority, so it may not know all losses; ask another node");
+        eprintln!(
+            "this node is outside the majority, so it may not know all losses; ask another node"
+        );
     }
     match answer {
         Answer::Done { text } => say!("{text}"),
         Answer::Losses(report) if args.json => json(&report)?,
         Answer::Losses(report) if report.items.is_empty() => say!("no losses"),
         Answer::Losses(report) => {
-            report.items.iter().for_each(|loss| say!("{}", describe(loss)));
+            report
+                .items
+                .iter()
+                .for_each(|loss| say!("{}", describe(loss)));
             for node in &report.silent {
-                eprintln!("the list lacks the files and the earlier losses of node {node}: it does not answer");
+                eprintln!(
+                    "the list lacks the files and the earlier losses of node {node}: it does not \
+                     answer"
+                );
             }
         }
         other => return Err(unexpected(&other)),
@@ -57,17 +66,40 @@ pub(super) fn run(place: &Place, args: &LossesArgs) -> Outcome<u8> {
 pub(super) fn describe(loss: &Loss) -> String {
     let mut lines = vec![loss.to_string()];
     for file in &loss.files {
-        let place = file.path.clone().unwrap_or_else(|| format!("inode {} (path unknown)", file.inode));
-        lines.push(format!("  {place}{}", file.held_by().map_or_else(String::new, |holders| format!(", locked by {holders}"))));
+        let place = file
+            .path
+            .clone()
+            .unwrap_or_else(|| format!("inode {} (path unknown)", file.inode));
+        lines.push(format!(
+            "  {place}{}",
+            file.held_by()
+                .map_or_else(String::new, |holders| format!(", locked by {holders}"))
+        ));
     }
-    let more = loss.file_count.unwrap_or(0).saturating_sub(loss.files.len());
+    let more = loss
+        .file_count
+        .unwrap_or(0)
+        .saturating_sub(loss.files.len());
     lines.extend((more > 0).then(|| format!("  {more} file(s) are not listed")));
     lines.extend(
-        (loss.cause == Cause::Accepted).then(|| "  files that have only returned to older contents are not listed".into()),
+        (loss.cause == Cause::Accepted)
+            .then(|| "  files that have only returned to older contents are not listed".into()),
     );
-    for BlockedProgram { pid, session, command, unit, reason, .. } in &loss.blocked {
-        let unit = unit.as_ref().map_or_else(String::new, |unit| format!(" in {unit}"));
-        lines.push(format!("  barred: process {pid} ({command}) of session {session}{unit}: {reason}"));
+    for BlockedProgram {
+        pid,
+        session,
+        command,
+        unit,
+        reason,
+        ..
+    } in &loss.blocked
+    {
+        let unit = unit
+            .as_ref()
+            .map_or_else(String::new, |unit| format!(" in {unit}"));
+        lines.push(format!(
+            "  barred: process {pid} ({command}) of session {session}{unit}: {reason}"
+        ));
     }
     lines.join("\n")
 }

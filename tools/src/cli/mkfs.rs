@@ -17,7 +17,8 @@ pub struct MkfsArgs {
     /// The same as --spread KEY
     #[arg(value_name = "spread=KEY", value_parser = spread_setting, conflicts_with = "spread")]
     pub setting: Option<String>,
-    /// Keep the copies on nodes whose labels with this key differ, such as rack; see 'pulsar node label'
+    /// Keep the copies on nodes whose labels with this key differ, such as rack; see 'pulsar node
+    /// label'
     #[arg(long, value_name = "KEY")]
     pub spread: Option<String>,
     /// Copies of every block, each on a different node
@@ -35,16 +36,42 @@ pub struct MkfsArgs {
 }
 
 pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
-    if args.name.is_empty() || args.name.len() > 64 || args.name.contains(['/', ',', ' ', '\n', '\\']) {
-        return Err(Failure::new("a file system's name must have 1 to 64 of a-z A-Z 0-9 . _ -").code(EXIT_USAGE));
+    if args.name.is_empty()
+        || args.name.len() > 64
+        || args.name.contains(['/', ',', ' ', '\n', '\\'])
+    {
+        return Err(
+            Failure::new("a file system's name must have 1 to 64 of a-z A-Z 0-9 . _ -")
+                .code(EXIT_USAGE),
+        );
     }
-    let (size_bytes, MkfsArgs { copies, spare, reserve, .. }) = (args.size.map(|size| size.0), args);
+    let (
+        size_bytes,
+        MkfsArgs {
+            copies,
+            spare,
+            reserve,
+            ..
+        },
+    ) = (args.size.map(|size| size.0), args);
     if let Some(size @ ..Size::LEAST) = size_bytes {
-        let text = format!("--size {size} means {size} bytes: write {size}G for GiB or {size}M for MiB");
+        let text =
+            format!("--size {size} means {size} bytes: write {size}G for GiB or {size}M for MiB");
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
-    let order = MkfsOrder { name: args.name.clone(), copies: *copies, size_bytes, spare: *spare, reserve: *reserve };
-    let request = match args.spread.as_ref().or(args.setting.as_ref()).filter(|key| !key.eq_ignore_ascii_case("none")) {
+    let order = MkfsOrder {
+        name: args.name.clone(),
+        copies: *copies,
+        size_bytes,
+        spare: *spare,
+        reserve: *reserve,
+    };
+    let request = match args
+        .spread
+        .as_ref()
+        .or(args.setting.as_ref())
+        .filter(|key| !key.eq_ignore_ascii_case("none"))
+    {
         Some(key) => Request::MkfsWithSpread(order, key.clone()),
         None => Request::Mkfs(order),
     };
@@ -53,8 +80,13 @@ pub(super) fn run(place: &Place, args: &MkfsArgs) -> Outcome<u8> {
 
 /// Parses `rack=a`. `rack=` has no value, and removes the label.
 pub(super) fn label(text: &str) -> Result<(String, Option<String>), String> {
-    match text.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
-        None | Some(("", _)) => Err("write KEY=VALUE, such as rack=a, or KEY= to remove a label".into()),
+    match text
+        .split_once('=')
+        .map(|(key, value)| (key.trim(), value.trim()))
+    {
+        None | Some(("", _)) => {
+            Err("write KEY=VALUE, such as rack=a, or KEY= to remove a label".into())
+        }
         Some((key, value)) => Ok((key.into(), (!value.is_empty()).then(|| value.into()))),
     }
 }
@@ -63,30 +95,46 @@ pub(super) fn label(text: &str) -> Result<(String, Option<String>), String> {
 fn spread_setting(text: &str) -> Result<String, String> {
     match label(text) {
         Ok((name, Some(key))) if name.eq_ignore_ascii_case("spread") => Ok(key),
-        _ => Err("only spread=KEY may follow the name, such as spread=rack; use --copies and --size for the rest".into()),
+        _ => Err(
+            "only spread=KEY may follow the name, such as spread=rack; use --copies and --size \
+             for the rest"
+                .into(),
+        ),
     }
 }
 
 /// Parses `copies=3`, `limit=2T`, `reserve=1T` or `spread=rack`.
 pub(super) fn setting(text: &str) -> Result<FsSetting, String> {
     if let Ok(key) = spread_setting(text) {
-        return Ok(FsSetting::Spread(Some(key).filter(|key| !key.eq_ignore_ascii_case("none"))));
+        return Ok(FsSetting::Spread(
+            Some(key).filter(|key| !key.eq_ignore_ascii_case("none")),
+        ));
     }
     let text = text.to_lowercase();
-    match text.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
+    match text
+        .split_once('=')
+        .map(|(key, value)| (key.trim(), value.trim()))
+    {
         Some(("copies", value)) => match value.parse() {
             Ok(copies @ 1..=8) => Ok(FsSetting::Copies(copies)),
             _ => Err("a file system can have 1 to 8 copies".into()),
         },
         Some((key @ ("limit" | "reserve"), value)) => {
-            let bytes = (value != "none").then(|| value.parse::<Size>().map(|size| size.0)).transpose()?;
+            let bytes = (value != "none")
+                .then(|| value.parse::<Size>().map(|size| size.0))
+                .transpose()?;
             match bytes {
-                Some(..Size::LEAST) => Err(format!("give the {key} with a unit, such as {key}=500G, or write {key}=none")),
+                Some(..Size::LEAST) => Err(format!(
+                    "give the {key} with a unit, such as {key}=500G, or write {key}=none"
+                )),
                 _ if key == "limit" => Ok(FsSetting::Limit(bytes)),
                 _ => Ok(FsSetting::Reserve(bytes.unwrap_or(0))),
             }
         }
-        _ => Err("write copies=3, limit=2T, reserve=1T or spread=rack; the last three also take 'none'".into()),
+        _ => Err(
+            "write copies=3, limit=2T, reserve=1T or spread=rack; the last three also take 'none'"
+                .into(),
+        ),
     }
 }
 
@@ -98,7 +146,10 @@ mod tests {
     fn labels_and_spreads_keep_their_case() {
         assert_eq!(label("Rack=A"), Ok(("Rack".into(), Some("A".into()))));
         assert_eq!(label("rack="), Ok(("rack".into(), None)));
-        assert_eq!(setting("Spread = Rack"), Ok(FsSetting::Spread(Some("Rack".into()))));
+        assert_eq!(
+            setting("Spread = Rack"),
+            Ok(FsSetting::Spread(Some("Rack".into())))
+        );
         assert_eq!(setting("spread=None"), Ok(FsSetting::Spread(None)));
         assert!(label("rack").is_err() && label("=a").is_err() && setting("spread=").is_err());
     }

@@ -1,5 +1,6 @@
-//! The commands: their arguments, and the function that runs each. A single binary dispatches on its program name. So an
-//! installation only needs links to `pulsar`, named `mount.pulsarfs` and so on.
+//! The commands: their arguments, and the function that runs each. A single binary dispatches on
+//! its program name. So an installation only needs links to `pulsar`, named `mount.pulsarfs` and so
+//! on.
 
 pub(crate) mod allow;
 mod cluster;
@@ -68,9 +69,15 @@ pub use mount::MountArgs;
 /// The commit from which this program was built, or `unknown`.
 const COMMIT: &str = env!("PULSAR_COMMIT");
 /// The packaging reads the first word.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("PULSAR_COMMIT"), ")");
+const VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " (commit ",
+    env!("PULSAR_COMMIT"),
+    ")"
+);
 /// Why a command finds no daemon after `pulsar dev up`.
-const ONLY_DEV: &str = "this machine is no node of a cluster, but this directory has a local one from 'pulsar dev up'";
+const ONLY_DEV: &str =
+    "this machine is no node of a cluster, but this directory has a local one from 'pulsar dev up'";
 
 /// Pulsar: a coherent, mirrored, POSIX cluster file system.
 #[derive(Debug, Parser)]
@@ -101,13 +108,20 @@ impl Place {
 
     /// The configuration file that the user has named, if any.
     fn named(&self) -> Option<PathBuf> {
-        self.config.clone().or_else(|| std::env::var_os("PULSAR_CONFIG").filter(|file| !file.is_empty()).map(PathBuf::from))
+        self.config.clone().or_else(|| {
+            std::env::var_os("PULSAR_CONFIG")
+                .filter(|file| !file.is_empty())
+                .map(PathBuf::from)
+        })
     }
 
     /// Whether the user can only mean the local cluster in the current directory.
     fn has_only_dev(&self) -> bool {
         let is_absent = |path| Path::new(path).try_exists().is_ok_and(|exists| !exists);
-        self.named().is_none() && is_absent(CONFIG_FILE) && is_absent(CONTROL_SOCKET) && dev::is_here()
+        self.named().is_none()
+            && is_absent(CONFIG_FILE)
+            && is_absent(CONTROL_SOCKET)
+            && dev::is_here()
     }
 
     fn refuse_only_dev(&self) -> Outcome<()> {
@@ -124,23 +138,35 @@ impl Place {
     pub fn client(&self) -> Outcome<Client> {
         self.refuse_only_dev()?;
         let file = self.config_file();
-        if self.config.is_none() && self.named().is_some() && file.try_exists().is_ok_and(|exists| !exists) {
-            bail!("PULSAR_CONFIG names {}, which does not exist; correct or unset the variable", file.display());
+        if self.config.is_none()
+            && self.named().is_some()
+            && file.try_exists().is_ok_and(|exists| !exists)
+        {
+            bail!(
+                "PULSAR_CONFIG names {}, which does not exist; correct or unset the variable",
+                file.display()
+            );
         }
         if self.named().is_none() && !file.exists() {
             return Ok(Client::new(CONTROL_SOCKET));
         }
         match Settings::load(&file) {
             Ok(settings) => Ok(Client::of(&settings)),
-            Err(_) if !nix::unistd::geteuid().is_root() => {
-                Err(Failure::new(format!("cannot read {}: this command needs root; try with sudo", file.display())))
-            }
+            Err(_) if !nix::unistd::geteuid().is_root() => Err(Failure::new(format!(
+                "cannot read {}: this command needs root; try with sudo",
+                file.display()
+            ))),
             Err(e) => Err(e),
         }
     }
 
     /// Like [`Bar::call`], but a daemon that is frozen fails the command at once.
-    fn call_with_bar(&self, request: Request, idle: Duration, interim: impl FnMut(&Bar, Answer)) -> Outcome<Answer> {
+    fn call_with_bar(
+        &self,
+        request: Request,
+        idle: Duration,
+        interim: impl FnMut(&Bar, Answer),
+    ) -> Outcome<Answer> {
         let client = self.client()?;
         client.call(Request::Ping, QUICK)?;
         Bar::call(&client, request, None, idle, interim)
@@ -164,9 +190,11 @@ enum Command {
     Token(token::TokenArgs),
     /// Start this node's daemon in the background (systemd does this at boot)
     Start,
-    /// Restart this node's daemon with the installed program and settings. Programs keep their open files and locks
+    /// Restart this node's daemon with the installed program and settings. Programs keep their open
+    /// files and locks
     Restart,
-    /// Stop this node's daemon cleanly. Its mounts remain, and return errors until it runs again. Fails if data is lost
+    /// Stop this node's daemon cleanly. Its mounts remain, and return errors until it runs again.
+    /// Fails if data is lost
     Stop {
         /// Also unmount its file systems. Programs then see the directories underneath
         #[arg(long)]
@@ -178,7 +206,8 @@ enum Command {
     Top(top::TopArgs),
     /// Show which processes hold file locks and which wait for them, on all nodes
     Locks(Format),
-    /// List the files that have lost data and the programs that this affects, on all nodes; or acknowledge these losses
+    /// List the files that have lost data and the programs that this affects, on all nodes; or
+    /// acknowledge these losses
     Losses(losses::LossesArgs),
     /// Show cluster events: membership, recovery, repairs, lost data
     Events(events::EventsArgs),
@@ -231,13 +260,15 @@ enum Command {
     Mkfs(MkfsArgs),
     /// Mount a file system (like mount.pulsarfs, but the source is always pulsar:NAME)
     Mount(MountArgs),
-    /// Check a file system in use, and repair it if asked to (if the cluster is stopped: fsck.pulsarfs)
+    /// Check a file system in use, and repair it if asked to (if the cluster is stopped:
+    /// fsck.pulsarfs)
     Fsck(tasks::OnlineFsckArgs),
     /// Free the blocks that a crash leaked
     Gc(tasks::GcArgs),
     /// Read all copies of all blocks and repair the damaged ones
     Scrub(tasks::ScrubArgs),
-    /// Continue with this node alone after a majority of the nodes is lost for good. Stop the daemon first
+    /// Continue with this node alone after a majority of the nodes is lost for good. Stop the
+    /// daemon first
     Recover(recover::RecoverArgs),
     /// Copy the files out of the disks of a stopped or lost cluster
     Salvage(crate::offline::salvage::What),
@@ -255,9 +286,11 @@ enum Command {
     Sync,
     /// Run a whole cluster on this machine, for trials and tests
     Dev(dev::DevArgs),
-    /// Install this program under all its names, with a systemd unit, manual pages and shell completions
+    /// Install this program under all its names, with a systemd unit, manual pages and shell
+    /// completions
     Install(install::InstallArgs),
-    /// Stop this node, and remove what 'pulsar install' has written. Settings, state and disks remain
+    /// Stop this node, and remove what 'pulsar install' has written. Settings, state and disks
+    /// remain
     Uninstall(install::InstallArgs),
     /// Keep a copy of a file system at another site
     #[command(subcommand)]
@@ -302,12 +335,14 @@ enum NodeCommand {
         #[command(flatten)]
         how: leave::HowToDrain,
     },
-    /// Remove a node from the cluster: a lost one at once, a running one after its copies have moved to other nodes
+    /// Remove a node from the cluster: a lost one at once, a running one after its copies have
+    /// moved to other nodes
     Remove {
         /// Name or number of the node, as 'pulsar node list' shows them
         #[arg(value_name = "NODE")]
         name: String,
-        /// Accept older copies of data whose only current copy is on the removed node. Later writes to that data are lost
+        /// Accept older copies of data whose only current copy is on the removed node. Later writes
+        /// to that data are lost
         #[arg(long)]
         accept_loss: bool,
         #[command(flatten)]
@@ -361,7 +396,8 @@ enum FsCommand {
     List(Format),
     /// Create a file system (same as 'pulsar mkfs')
     Create(MkfsArgs),
-    /// Change the limit, the reserve, the copies or their spread for a file system, while it is in use
+    /// Change the limit, the reserve, the copies or their spread for a file system, while it is in
+    /// use
     Set {
         /// Name of the file system
         name: String,
@@ -437,12 +473,18 @@ struct Linked<A: Args> {
 /// The programs that are links to `pulsar`.
 fn other_programs() -> [clap::Command; 4] {
     [
-        Linked::<DaemonArgs>::command().name("pulsard").about("The daemon of a Pulsar node"),
-        Linked::<MkfsArgs>::command().name("mkfs.pulsarfs").about("Create a Pulsar file system, through this machine's daemon"),
+        Linked::<DaemonArgs>::command()
+            .name("pulsard")
+            .about("The daemon of a Pulsar node"),
+        Linked::<MkfsArgs>::command()
+            .name("mkfs.pulsarfs")
+            .about("Create a Pulsar file system, through this machine's daemon"),
         Linked::<MountArgs>::command()
             .name("mount.pulsarfs")
             .about("Mount a Pulsar file system; called by 'mount -t pulsarfs NAME DIR'"),
-        Linked::<FsckArgs>::command().name("fsck.pulsarfs").about("Check and repair the disks of a stopped Pulsar cluster"),
+        Linked::<FsckArgs>::command()
+            .name("fsck.pulsarfs")
+            .about("Check and repair the disks of a stopped Pulsar cluster"),
     ]
     .map(|program| program.version(VERSION))
 }
@@ -451,7 +493,10 @@ fn other_programs() -> [clap::Command; 4] {
 #[must_use]
 pub fn main_by_name() -> ExitCode {
     let name = std::env::args_os().next().unwrap_or_default();
-    let name = Path::new(&name).file_name().and_then(|n| n.to_str()).unwrap_or_default();
+    let name = Path::new(&name)
+        .file_name()
+        .and_then(|n| n.to_str())
+        .unwrap_or_default();
     let args: Vec<OsString> = std::env::args_os().collect();
     if let Some(code) = services::shell::main_of(&args) {
         return code;
@@ -466,15 +511,25 @@ pub fn main_by_name() -> ExitCode {
     }
     let [pulsard, mkfs, mount, fsck] = other_programs();
     match name {
-        "pulsard" => run(pulsard, args, EXIT_USAGE, |Linked { place, args }| daemon(&place, &args)),
-        "mkfs.pulsarfs" => run(mkfs, args, EXIT_USAGE, |Linked { place, args }| mkfs::run(&place, &args)),
+        "pulsard" => run(pulsard, args, EXIT_USAGE, |Linked { place, args }| {
+            daemon(&place, &args)
+        }),
+        "mkfs.pulsarfs" => run(mkfs, args, EXIT_USAGE, |Linked { place, args }| {
+            mkfs::run(&place, &args)
+        }),
         _ if mount::KERNEL_NAMES.contains(&name) && mount::is_remount(&args) => {
-            run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::remount_unlisted(&place, &args))
+            run(mount, args, EXIT_USAGE, |Linked { place, args }| {
+                mount::remount_unlisted(&place, &args)
+            })
         }
         _ if name == "mount.pulsarfs" || mount::KERNEL_NAMES.contains(&name) => {
-            run(mount, args, EXIT_USAGE, |Linked { place, args }| mount::run(&place, &args))
+            run(mount, args, EXIT_USAGE, |Linked { place, args }| {
+                mount::run(&place, &args)
+            })
         }
-        "fsck.pulsarfs" => run(fsck, args, exit::USAGE, |Linked { place, args }| fsck::run(&place, &args)),
+        "fsck.pulsarfs" => run(fsck, args, exit::USAGE, |Linked { place, args }| {
+            fsck::run(&place, &args)
+        }),
         _ if umount::NAMES.contains(&name) => umount::run(args.get(1..).unwrap_or_default()),
         _ => run(help::command(), args, EXIT_USAGE, pulsar),
     }
@@ -482,7 +537,9 @@ pub fn main_by_name() -> ExitCode {
 
 /// Ends one of the daemon's small processes.
 fn exit_of(name: &str, result: Result<(), impl std::fmt::Display>) -> ExitCode {
-    result.inspect_err(|e| eprintln!("{name}: {e}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    result
+        .inspect_err(|e| eprintln!("{name}: {e}"))
+        .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 fn run<C: FromArgMatches>(
@@ -491,7 +548,10 @@ fn run<C: FromArgMatches>(
     usage_code: u8,
     body: fn(C) -> Outcome<u8>,
 ) -> ExitCode {
-    let cli = match command.try_get_matches_from_mut(args).and_then(|found| C::from_arg_matches(&found)) {
+    let cli = match command
+        .try_get_matches_from_mut(args)
+        .and_then(|found| C::from_arg_matches(&found))
+    {
         Ok(cli) => cli,
         Err(mut e) => {
             help::suggest_dev_on(&command, &mut e);
@@ -506,13 +566,20 @@ fn run<C: FromArgMatches>(
 }
 
 fn pulsar(mut cli: Cli) -> Outcome<u8> {
-    // These commands use the nodes' addresses. Outside a local cluster's own network, those may belong to strangers.
-    if matches!(cli.command, Command::Recover(_) | Command::Start | Command::Restart) && cli.place.in_netns.is_none() {
+    // These commands use the nodes' addresses. Outside a local cluster's own network, those may
+    // belong to strangers.
+    if matches!(
+        cli.command,
+        Command::Recover(_) | Command::Start | Command::Restart
+    ) && cli.place.in_netns.is_none()
+    {
         cli.place.in_netns = dev::netns_of(&cli.place.config_file());
     }
     let place = &cli.place;
-    if !matches!(cli.command, Command::Daemon(_) | Command::Dev(_) | Command::Start)
-        && let Some(netns) = &place.in_netns
+    if !matches!(
+        cli.command,
+        Command::Daemon(_) | Command::Dev(_) | Command::Start
+    ) && let Some(netns) = &place.in_netns
     {
         dev::netns::enter(netns)?;
     }
@@ -533,30 +600,77 @@ fn pulsar(mut cli: Cli) -> Outcome<u8> {
         Command::Losses(args) => losses::run(place, &args),
         Command::Events(args) => events::run(place, &args),
         Command::Node(NodeCommand::List(Format { json })) => status::nodes(place, json),
-        Command::Node(NodeCommand::Label { name, labels }) => leave::watch(place, Request::NodeLabel { node: name, labels }),
-        Command::Node(NodeCommand::Standby { name, cancel }) => ha::carry_out(place, Order::Standby { node: name, cancel }),
-        Command::Node(NodeCommand::Remove { name: node, accept_loss, how: How { dry_run, cancel } }) => {
-            leave::watch(place, Request::NodeRemove { node, accept_loss, dry_run, cancel })
+        Command::Node(NodeCommand::Label { name, labels }) => {
+            leave::watch(place, Request::NodeLabel { node: name, labels })
         }
-        Command::Node(NodeCommand::Drain { name, how }) => leave::drain(place, DrainTarget::Node(name), how),
-        Command::Disk(DiskCommand::Drain { disk, how }) => leave::drain(place, DrainTarget::Disk(disk), how),
-        Command::Disk(DiskCommand::Remove { disk, how: How { dry_run, cancel } }) => {
-            leave::watch(place, Request::DiskRemove { disk, dry_run, cancel })
+        Command::Node(NodeCommand::Standby { name, cancel }) => {
+            ha::carry_out(place, Order::Standby { node: name, cancel })
         }
+        Command::Node(NodeCommand::Remove {
+            name: node,
+            accept_loss,
+            how: How { dry_run, cancel },
+        }) => leave::watch(
+            place,
+            Request::NodeRemove {
+                node,
+                accept_loss,
+                dry_run,
+                cancel,
+            },
+        ),
+        Command::Node(NodeCommand::Drain { name, how }) => {
+            leave::drain(place, DrainTarget::Node(name), how)
+        }
+        Command::Disk(DiskCommand::Drain { disk, how }) => {
+            leave::drain(place, DrainTarget::Disk(disk), how)
+        }
+        Command::Disk(DiskCommand::Remove {
+            disk,
+            how: How { dry_run, cancel },
+        }) => leave::watch(
+            place,
+            Request::DiskRemove {
+                disk,
+                dry_run,
+                cancel,
+            },
+        ),
         Command::Disk(DiskCommand::Adopt { path, dry_run }) => leave::adopt(place, &path, dry_run),
         Command::Disk(DiskCommand::Add(new)) => cluster::disk_add(place, None, new),
-        Command::Disk(DiskCommand::Replace { old, new }) => cluster::disk_add(place, Some(old), new),
+        Command::Disk(DiskCommand::Replace { old, new }) => {
+            cluster::disk_add(place, Some(old), new)
+        }
         Command::Disk(DiskCommand::List(Format { json })) => status::disks(place, json),
         Command::Fs(FsCommand::List(Format { json })) => status::filesystems(place, json),
-        Command::Fs(FsCommand::Grow { name, by, dry_run }) => {
-            leave::watch(place, Request::FsGrow { fs: name, size_bytes: by.map(|size| size.0), dry_run })
+        Command::Fs(FsCommand::Grow { name, by, dry_run }) => leave::watch(
+            place,
+            Request::FsGrow {
+                fs: name,
+                size_bytes: by.map(|size| size.0),
+                dry_run,
+            },
+        ),
+        Command::Fs(FsCommand::Delete { name, yes, dry_run }) => {
+            leave::filesystem(place, name, yes, dry_run)
         }
-        Command::Fs(FsCommand::Delete { name, yes, dry_run }) => leave::filesystem(place, name, yes, dry_run),
-        Command::Fs(FsCommand::Set { name, setting, yes, dry_run }) => leave::set(place, name, setting, yes, dry_run),
-        Command::Fs(FsCommand::Trim { name, dry_run }) => leave::watch(place, Request::FsTrim { fs: name, dry_run }),
-        Command::Fs(FsCommand::Rename { name, new }) => {
-            leave::watch(place, Request::FsSet { fs: name, setting: FsSetting::Name(new), dry_run: false })
+        Command::Fs(FsCommand::Set {
+            name,
+            setting,
+            yes,
+            dry_run,
+        }) => leave::set(place, name, setting, yes, dry_run),
+        Command::Fs(FsCommand::Trim { name, dry_run }) => {
+            leave::watch(place, Request::FsTrim { fs: name, dry_run })
         }
+        Command::Fs(FsCommand::Rename { name, new }) => leave::watch(
+            place,
+            Request::FsSet {
+                fs: name,
+                setting: FsSetting::Name(new),
+                dry_run: false,
+            },
+        ),
         Command::Balance { verb } => leave::watch(place, Request::Balance(verb.into())),
         Command::Mkfs(args) | Command::Fs(FsCommand::Create(args)) => mkfs::run(place, &args),
         Command::Snapshot(command) => snapshot::run(place, command),
@@ -591,7 +705,9 @@ fn daemon(place: &Place, args: &DaemonArgs) -> Outcome<u8> {
         say!("{}", daemon::mounts::restart::can_inherit(version));
         return Ok(0);
     }
-    daemon::run(&place.config_file(), args.detached, COMMIT, || place.in_netns.as_deref().map_or(Ok(()), dev::netns::enter))?;
+    daemon::run(&place.config_file(), args.detached, COMMIT, || {
+        place.in_netns.as_deref().map_or(Ok(()), dev::netns::enter)
+    })?;
     Ok(0)
 }
 
@@ -623,7 +739,9 @@ mod tests {
     #[test]
     fn arguments_are_consistent() {
         help::command().debug_assert();
-        other_programs().into_iter().for_each(clap::Command::debug_assert);
+        other_programs()
+            .into_iter()
+            .for_each(clap::Command::debug_assert);
     }
 
     #[test]

@@ -1,12 +1,15 @@
-//! `mount.pulsarfs NAME DIR`: mounts in the caller's namespace and passes the descriptor of /dev/fuse to the daemon. It returns
-//! when the daemon serves the root. If that fails, it leaves no mount.
+//! `mount.pulsarfs NAME DIR`: mounts in the caller's namespace and passes the descriptor of
+//! /dev/fuse to the daemon. It returns when the daemon serves the root. If that fails, it leaves no
+//! mount.
 
 use super::{Place, volume};
 use crate::unit;
 use clap::Args;
 use daemon::control::Request;
 use daemon::control::client::{Client, NoAnswer, QUICK};
-use daemon::mounts::table::{MountOptions, check_possible, in_namespace, mount_kernel, mounted_at, take_away};
+use daemon::mounts::table::{
+    MountOptions, check_possible, in_namespace, mount_kernel, mounted_at, take_away,
+};
 use daemon::mounts::{Source, utab};
 use fuse::{Begun, Detached, kernel_lacks};
 use linux::mounts::SOURCE_PREFIX;
@@ -24,7 +27,8 @@ use std::time::Duration;
 /// `mount.pulsarfs`.
 #[derive(Clone, Debug, Args)]
 pub struct MountArgs {
-    /// Name of the file system, as given to mkfs.pulsarfs; NAME@SNAPSHOT mounts a snapshot, read-only, and NAME:/PATH one directory
+    /// Name of the file system, as given to mkfs.pulsarfs; NAME@SNAPSHOT mounts a snapshot,
+    /// read-only, and NAME:/PATH one directory
     pub name: String,
     /// Directory on which to mount it
     pub dir: PathBuf,
@@ -53,42 +57,72 @@ pub struct MountArgs {
 
 /// How long to wait for the daemon to serve the root. The cluster may be in the middle of a change.
 const SERVED: Duration = Duration::from_secs(60);
-/// How long to wait for a daemon that is starting. It may wait for its disks, and replay their logs.
+/// How long to wait for a daemon that is starting. It may wait for its disks, and replay their
+/// logs.
 const STARTED: Duration = Duration::from_secs(300);
 /// How often to ask such a daemon.
 const POLL: Duration = Duration::from_millis(250);
 
-/// mount(8) looks for these helpers if fstab lacks the mount. It derives their names from the types that the kernel lists.
+/// mount(8) looks for these helpers if fstab lacks the mount. It derives their names from the types
+/// that the kernel lists.
 pub(super) const KERNEL_NAMES: [&str; 2] = ["mount.fuseblk.pulsarfs", "mount.fuse.pulsarfs"];
 
 pub(super) fn is_remount(args: &[OsString]) -> bool {
-    args.windows(2)
-        .any(|pair| pair[0] == "-o" && fuse::split_options(&pair[1].to_string_lossy()).any(|option| option == "remount"))
+    args.windows(2).any(|pair| {
+        pair[0] == "-o"
+            && fuse::split_options(&pair[1].to_string_lossy()).any(|option| option == "remount")
+    })
 }
 
-/// Remounts what fstab lacks. The options come from the kernel's table, so most of them are none of `mount.pulsarfs`.
+/// Remounts what fstab lacks. The options come from the kernel's table, so most of them are none of
+/// `mount.pulsarfs`.
 pub(super) fn remount_unlisted(place: &Place, args: &MountArgs) -> Outcome<u8> {
-    let options = args.options.iter().flat_map(|list| fuse::split_options(list));
-    let options = Vec::from_iter(options.filter(|option| volumes::is_bind_option(option)).map(String::from));
-    if !args.fake && args.namespace.is_none() && remount_directory(place, &args.dir, options).map_err(|e| e.code(EXIT_MOUNT))? {
+    let options = args
+        .options
+        .iter()
+        .flat_map(|list| fuse::split_options(list));
+    let options = Vec::from_iter(
+        options
+            .filter(|option| volumes::is_bind_option(option))
+            .map(String::from),
+    );
+    if !args.fake
+        && args.namespace.is_none()
+        && remount_directory(place, &args.dir, options).map_err(|e| e.code(EXIT_MOUNT))?
+    {
         return Ok(0);
     }
     // With `-i`, mount(8) calls the kernel itself.
-    let error = Command::new("/bin/mount").arg("-i").args(std::env::args_os().skip(1)).exec();
+    let error = Command::new("/bin/mount")
+        .arg("-i")
+        .args(std::env::args_os().skip(1))
+        .exec();
     Err(Failure::new(format!("cannot run /bin/mount: {error}")).code(EXIT_MOUNT))
 }
 
 /// `pulsar mount`. No line of fstab names its mounts, so they always get the prefix.
 pub(super) fn run_as_remote(place: &Place, args: MountArgs) -> Outcome<u8> {
-    let name = format!("{SOURCE_PREFIX}{}", args.name.strip_prefix(SOURCE_PREFIX).unwrap_or(&args.name));
+    let name = format!(
+        "{SOURCE_PREFIX}{}",
+        args.name.strip_prefix(SOURCE_PREFIX).unwrap_or(&args.name)
+    );
     run(place, &MountArgs { name, ..args })
 }
 
 pub(super) fn run(place: &Place, args: &MountArgs) -> Outcome<u8> {
     // mount(8) passes `rw` unless the user says `ro`, and the last option wins.
     let forced = Source::of(&args.name).snapshot.map(|_| "ro".to_owned());
-    let options = MountOptions::parse(&Vec::from_iter(args.options.iter().cloned().chain(forced)), args.sloppy)?;
-    mount(place, args, &options).map_err(|e| if e.code == EXIT_USAGE { e.code(EXIT_MOUNT) } else { e })?;
+    let options = MountOptions::parse(
+        &Vec::from_iter(args.options.iter().cloned().chain(forced)),
+        args.sloppy,
+    )?;
+    mount(place, args, &options).map_err(|e| {
+        if e.code == EXIT_USAGE {
+            e.code(EXIT_MOUNT)
+        } else {
+            e
+        }
+    })?;
     Ok(0)
 }
 
@@ -102,14 +136,28 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     if options.parsed.is_remount() && !args.fake {
         return remount(place, &args.dir, options, namespace);
     }
-    let (prefix, name) = args.name.strip_prefix(SOURCE_PREFIX).map_or(("", &*args.name), |name| (SOURCE_PREFIX, name));
-    let args = &MountArgs { name: name.to_owned(), ..args.clone() };
+    let (prefix, name) = args
+        .name
+        .strip_prefix(SOURCE_PREFIX)
+        .map_or(("", &*args.name), |name| (SOURCE_PREFIX, name));
+    let args = &MountArgs {
+        name: name.to_owned(),
+        ..args.clone()
+    };
     if args.name.contains(":/") && !args.name.starts_with('/') {
         return mount_directory(place, args, options);
     }
     // The name of a snapshot can have a colon too.
-    if let Some((fs, path)) = args.name.split_once(':').filter(|(fs, _)| !fs.contains(['/', '@'])) {
-        bail!("no file system can have the name {:?}; to mount one directory, write a slash: {fs}:/{path}", args.name);
+    if let Some((fs, path)) = args
+        .name
+        .split_once(':')
+        .filter(|(fs, _)| !fs.contains(['/', '@']))
+    {
+        bail!(
+            "no file system can have the name {:?}; to mount one directory, write a slash: \
+             {fs}:/{path}",
+            args.name
+        );
     }
     let is_there = || in_namespace(namespace, || mounted_at(&mount_point(&args.dir)?));
     if is_for_all() && is_there()?.is_some_and(|there| there.name() == args.name) {
@@ -119,133 +167,227 @@ fn mount(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()>
     wait_for_daemon(place, &client)?;
     check_possible()?;
     let is_path = args.name.starts_with('/');
-    let args = &MountArgs { name: if is_path { name_behind(&args.name, &client)? } else { args.name.clone() }, ..args.clone() };
-    let (dir, there) = in_namespace(namespace, || mount_point(&args.dir).and_then(|dir| Ok((dir.clone(), mounted_at(&dir)?))))?;
+    let args = &MountArgs {
+        name: if is_path {
+            name_behind(&args.name, &client)?
+        } else {
+            args.name.clone()
+        },
+        ..args.clone()
+    };
+    let (dir, there) = in_namespace(namespace, || {
+        mount_point(&args.dir).and_then(|dir| Ok((dir.clone(), mounted_at(&dir)?)))
+    })?;
     if args.fake {
         say(format!("would mount {} on {}", args.name, dir.display()));
         return Ok(());
     }
     if let Some(there) = there.filter(|there| there.name() == args.name) {
         if is_path {
-            // `mount -a` looks for the path among the mounts, so it cannot tell that it has nothing to do.
+            // `mount -a` looks for the path among the mounts, so it cannot tell that it has nothing
+            // to do.
             return Ok(());
         }
         let (name, dir) = (there.name(), dir.display());
         bail!(
-            "{name} is already mounted on {dir}. If it returns errors, pulsard has just started and will soon serve it again; if the errors persist, run 'umount {dir}' and mount it again"
+            "{name} is already mounted on {dir}. If it returns errors, pulsard has just started \
+             and will soon serve it again; if the errors persist, run 'umount {dir}' and mount it \
+             again"
         );
     }
     let mut options = options.clone();
     // After an upgrade, the previous daemon runs until its restart.
-    options.parsed.is_for_old_daemon = matches!(client.try_call(Request::KnowsHiddenRoots, SERVED)?, Answer::Error { .. });
-    // Scripts find their mount by the source that they gave. But an old daemon would not know it with the prefix.
-    let source = if options.parsed.is_for_old_daemon { args.name.clone() } else { format!("{prefix}{}", args.name) };
+    options.parsed.is_for_old_daemon = matches!(
+        client.try_call(Request::KnowsHiddenRoots, SERVED)?,
+        Answer::Error { .. }
+    );
+    // Scripts find their mount by the source that they gave. But an old daemon would not know it
+    // with the prefix.
+    let source = if options.parsed.is_for_old_daemon {
+        args.name.clone()
+    } else {
+        format!("{prefix}{}", args.name)
+    };
     let signals = Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP;
-    signals.thread_block().context(|| "cannot set up signal handling".into())?;
-    let Begun { fuse, detached } = in_namespace(namespace, || mount_kernel(&source, &dir, &options))?;
+    signals
+        .thread_block()
+        .context(|| "cannot set up signal handling".into())?;
+    let Begun { fuse, detached } =
+        in_namespace(namespace, || mount_kernel(&source, &dir, &options))?;
     let hidden_root = detached.is_some();
-    let stage = Mutex::new(if hidden_root { Stage::Detached } else { Stage::Attached });
-    let attempt = Arc::new(Attempt { name: args.name.clone(), dir: dir.clone(), namespace: args.namespace.clone(), stage });
+    let stage = Mutex::new(if hidden_root {
+        Stage::Detached
+    } else {
+        Stage::Attached
+    });
+    let attempt = Arc::new(Attempt {
+        name: args.name.clone(),
+        dir: dir.clone(),
+        namespace: args.namespace.clone(),
+        stage,
+    });
     attempt.clone().give_up_at(signals);
     let attaching = detached.map(|detached| attempt.clone().attach(detached));
     say(format!("waiting for pulsard to serve {}", dir.display()));
-    let request = Request::Mount { fs: args.name.clone(), dir: dir.clone(), options: options.kept.clone(), hidden_root };
+    let request = Request::Mount {
+        fs: args.name.clone(),
+        dir: dir.clone(),
+        options: options.kept.clone(),
+        hidden_root,
+    };
     let mut told = false;
     let wait = |answer| {
         if let Answer::Progress { text, .. } = answer
             && !std::mem::replace(&mut told, true)
         {
-            say!("mount.pulsarfs: {text}, which needs a majority of its nodes (see 'pulsar status')");
+            say!(
+                "mount.pulsarfs: {text}, which needs a majority of its nodes (see 'pulsar status')"
+            );
         }
     };
-    let served = client.call_with(request, Some(fuse), SERVED, wait).and_then(|answer| {
-        expect_answer!(answer, Answer::Done { .. } => ());
-        // The daemon answers once it has the root. This checks that the kernel can read it as well.
-        let what = || format!("cannot read the root directory of {}", args.name);
-        in_namespace(namespace, || std::fs::metadata(&dir).context(what))
-    });
+    let served = client
+        .call_with(request, Some(fuse), SERVED, wait)
+        .and_then(|answer| {
+            expect_answer!(answer, Answer::Done { .. } => ());
+            // The daemon answers once it has the root. This checks that the kernel can read it as
+            // well.
+            let what = || format!("cannot read the root directory of {}", args.name);
+            in_namespace(namespace, || std::fs::metadata(&dir).context(what))
+        });
     if let Err(e) = served {
         return Err(attempt.give_up().unwrap_or(e));
     }
     // The thread keeps the mount busy.
     let _ = attaching.map(std::thread::JoinHandle::join);
-    if let Err(e) =
-        in_namespace(namespace, || utab::note(&dir, &options.kept).context(|| "cannot note the option _netdev".into()))
-    {
+    if let Err(e) = in_namespace(namespace, || {
+        utab::note(&dir, &options.kept).context(|| "cannot note the option _netdev".into())
+    }) {
         eprintln!("mount.pulsarfs: {e}");
     }
     say("pulsard serves it".into());
-    kernel_lacks().iter().for_each(|lack| say!("mount.pulsarfs: on this kernel, {lack}"));
+    kernel_lacks()
+        .iter()
+        .for_each(|lack| say!("mount.pulsarfs: on this kernel, {lack}"));
     // The kernel passes these calls on only for a mount of a block device.
     let mount = in_namespace(namespace, || mounted_at(&dir))?;
-    if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk")) {
-        say!("mount.pulsarfs: in a container or without loop devices, plain 'sync' and syncfs(2) do nothing; run 'sync -f PATH'");
+    if kernel_lacks().is_empty() && mount.is_some_and(|mount| !mount.fs_type.starts_with("fuseblk"))
+    {
+        say!(
+            "mount.pulsarfs: in a container or without loop devices, plain 'sync' and syncfs(2) \
+             do nothing; run 'sync -f PATH'"
+        );
     }
     Ok(())
 }
 
-/// The options that a bind mount can have. All others belong to the node's mount of the whole file system.
+/// The options that a bind mount can have. All others belong to the node's mount of the whole file
+/// system.
 fn bind_options(options: &MountOptions) -> Outcome<Vec<String>> {
-    if let Some(label) = options.kept.iter().find(|option| option.contains("context=")) {
-        bail!("the mount of a directory cannot have the option {label}; give it to a mount of the whole file system");
+    if let Some(label) = options
+        .kept
+        .iter()
+        .find(|option| option.contains("context="))
+    {
+        bail!(
+            "the mount of a directory cannot have the option {label}; give it to a mount of the \
+             whole file system"
+        );
     }
-    Ok(options.kept.iter().filter(|option| volumes::is_bind_option(option)).cloned().collect())
+    Ok(options
+        .kept
+        .iter()
+        .filter(|option| volumes::is_bind_option(option))
+        .cloned()
+        .collect())
 }
 
 /// Mounts `FS:/PATH`, as a bind mount. So all such mounts of a node share one cache.
 fn mount_directory(place: &Place, args: &MountArgs, options: &MountOptions) -> Outcome<()> {
-    let (handle, options) = (args.name.parse::<volumes::Handle>().map_err(volume::failure)?, bind_options(options)?);
+    let (handle, options) = (
+        args.name
+            .parse::<volumes::Handle>()
+            .map_err(volume::failure)?,
+        bind_options(options)?,
+    );
     if args.namespace.is_some() {
         bail!("cannot mount {handle} in another namespace; mount the whole file system there");
     }
     wait_for_daemon(place, &place.client()?)?;
     let dir = mount_point(&args.dir)?;
-    let dir = if dir.is_symlink() { dir.canonicalize().unwrap_or(dir) } else { dir };
-    if !args.fake && !volume::open(place)?.mount_directory(&handle, &dir, options).map_err(volume::failure)? && !is_for_all() {
+    let dir = if dir.is_symlink() {
+        dir.canonicalize().unwrap_or(dir)
+    } else {
+        dir
+    };
+    if !args.fake
+        && !volume::open(place)?
+            .mount_directory(&handle, &dir, options)
+            .map_err(volume::failure)?
+        && !is_for_all()
+    {
         bail!("{handle} is already mounted on {}", dir.display());
     }
     Ok(())
 }
 
-/// Remounts a mount of `FS:/PATH`, or returns false. A remount of its file system would change all other directories too.
+/// Remounts a mount of `FS:/PATH`, or returns false. A remount of its file system would change all
+/// other directories too.
 fn remount_directory(place: &Place, dir: &Path, options: Vec<String>) -> Outcome<bool> {
-    let (Ok(volumes), Ok(dir)) = (volume::open(place), mount_point(dir)) else { return Ok(false) };
-    volumes.remount_directory(&dir, options).map_err(volume::failure)
+    let (Ok(volumes), Ok(dir)) = (volume::open(place), mount_point(dir)) else {
+        return Ok(false);
+    };
+    volumes
+        .remount_directory(&dir, options)
+        .map_err(volume::failure)
 }
 
 fn mount_point(dir: &Path) -> Outcome<PathBuf> {
     linux::mounts::mount_point(dir).context(|| format!("cannot find {}", dir.display()))
 }
 
-/// Whether `mount -a` runs this helper. It looks for the root `/` among the mounts, and the kernel shows another one for Pulsar.
-/// So it cannot tell that it has nothing to do.
+/// Whether `mount -a` runs this helper. It looks for the root `/` among the mounts, and the kernel
+/// shows another one for Pulsar. So it cannot tell that it has nothing to do.
 fn is_for_all() -> bool {
     let parent = std::os::unix::process::parent_id();
-    std::fs::read(format!("/proc/{parent}/cmdline")).is_ok_and(|line| asks_for_all(&String::from_utf8_lossy(&line)))
+    std::fs::read(format!("/proc/{parent}/cmdline"))
+        .is_ok_and(|line| asks_for_all(&String::from_utf8_lossy(&line)))
 }
 
 fn asks_for_all(command_line: &str) -> bool {
     let mut words = command_line.split('\0');
     // The rest of a word is a value after any of these letters.
-    let flags = |word: &str| word.split(['o', 'O', 't', 'T', 'L', 'U', 'N', 'm']).next().is_some_and(|flags| flags.contains('a'));
-    words.next().is_some_and(|program| Path::new(program).ends_with("mount"))
-        && words.any(|word| word == "--all" || word.starts_with('-') && !word.starts_with("--") && flags(word))
+    let flags = |word: &str| {
+        word.split(['o', 'O', 't', 'T', 'L', 'U', 'N', 'm'])
+            .next()
+            .is_some_and(|flags| flags.contains('a'))
+    };
+    words
+        .next()
+        .is_some_and(|program| Path::new(program).ends_with("mount"))
+        && words.any(|word| {
+            word == "--all" || word.starts_with('-') && !word.starts_with("--") && flags(word)
+        })
 }
 
-/// Waits for a daemon that is starting, or that systemd is about to start. systemd never repeats a mount that has failed.
+/// Waits for a daemon that is starting, or that systemd is about to start. systemd never repeats a
+/// mount that has failed.
 fn wait_for_daemon(place: &Place, client: &Client) -> Outcome<()> {
     let mut waited = Duration::ZERO;
     while waited < STARTED {
         match client.try_call(Request::Ping, QUICK) {
             Ok(_) => return Ok(()),
             Err(NoAnswer::Starting) => {}
-            Err(NoAnswer::NotRunning(..) | NoAnswer::Broken(_)) if unit::is_starting(&place.config_file()) => {}
+            Err(NoAnswer::NotRunning(..) | NoAnswer::Broken(_))
+                if unit::is_starting(&place.config_file()) => {}
             // The daemon may have become ready just now.
             Err(NoAnswer::NotRunning(..)) => break,
             Err(other) => return Err(other.into()),
         }
         if waited.is_zero() {
-            say!("mount.pulsarfs: waiting for pulsard, which is starting (see 'journalctl -u pulsard')");
+            say!(
+                "mount.pulsarfs: waiting for pulsard, which is starting (see 'journalctl -u \
+                 pulsard')"
+            );
         }
         std::thread::sleep(POLL);
         waited += POLL;
@@ -253,19 +395,30 @@ fn wait_for_daemon(place: &Place, client: &Client) -> Outcome<()> {
     client.call(Request::Ping, QUICK).map(drop)
 }
 
-/// The file system that the user has named. mount(8) passes a path instead if its working directory has an entry of that name.
+/// The file system that the user has named. mount(8) passes a path instead if its working directory
+/// has an entry of that name.
 fn name_behind(path: &str, client: &Client) -> Outcome<String> {
-    let status = expect_answer!(client.call(Request::Status, SERVED)?, Answer::Status(status) => status);
+    let status =
+        expect_answer!(client.call(Request::Status, SERVED)?, Answer::Status(status) => status);
     let here = std::env::current_dir().context(|| "cannot find the working directory".into())?;
-    choose_name(Path::new(path), &here, status.filesystems.iter().map(|fs| &*fs.name))
+    choose_name(
+        Path::new(path),
+        &here,
+        status.filesystems.iter().map(|fs| &*fs.name),
+    )
 }
 
 /// The name in `here` that leads to a path.
-fn choose_name<'a>(path: &'a Path, here: &Path, known: impl Iterator<Item = &'a str>) -> Outcome<String> {
+fn choose_name<'a>(
+    path: &'a Path,
+    here: &Path,
+    known: impl Iterator<Item = &'a str>,
+) -> Outcome<String> {
     // An entry may be a dead mount, so it is touched only if nothing else decides.
     let leads_there = |name: &&str| {
         let entry = here.join(name);
-        entry == path || entry.read_link().is_ok() && entry.canonicalize().is_ok_and(|target| target == path)
+        entry == path
+            || entry.read_link().is_ok() && entry.canonicalize().is_ok_and(|target| target == path)
     };
     let mut names: Vec<&str> = known.filter(leads_there).collect();
     if names.is_empty() && path.parent() == Some(here) {
@@ -275,9 +428,12 @@ fn choose_name<'a>(path: &'a Path, here: &Path, known: impl Iterator<Item = &'a 
     let path = path.display();
     match names[..] {
         [name] => Ok(name.to_owned()),
-        [] => Err(Failure::new(format!("{path} is not the name of a file system; 'pulsar status' lists the names"))),
+        [] => Err(Failure::new(format!(
+            "{path} is not the name of a file system; 'pulsar status' lists the names"
+        ))),
         _ => Err(Failure::new(format!(
-            "mount has turned the name into the path {path}, which fits {}; run 'mount --no-canonicalize', or remove the symbolic link in {}",
+            "mount has turned the name into the path {path}, which fits {}; run 'mount \
+             --no-canonicalize', or remove the symbolic link in {}",
             names.join(" and "),
             here.display()
         ))),
@@ -317,7 +473,12 @@ impl Attempt {
         let mut stage = self.stage.lock().unwrap_or_else(PoisonError::into_inner);
         // If the daemon has refused the mount, its answer says why.
         let is_refused = |e: &std::io::Error| {
-            matches!(e.kind(), ErrorKind::NotConnected | ErrorKind::ConnectionAborted | ErrorKind::ConnectionRefused)
+            matches!(
+                e.kind(),
+                ErrorKind::NotConnected
+                    | ErrorKind::ConnectionAborted
+                    | ErrorKind::ConnectionRefused
+            )
         };
         if !matches!(*stage, Stage::Detached) || child.as_ref().is_err_and(is_refused) {
             return;
@@ -353,7 +514,8 @@ impl Attempt {
         }
     }
 
-    /// Gives up and exits when one of the blocked signals arrives. Otherwise an interrupted command could leave a mount that hangs.
+    /// Gives up and exits when one of the blocked signals arrives. Otherwise an interrupted command
+    /// could leave a mount that hangs.
     fn give_up_at(self: Arc<Self>, signals: SigSet) {
         std::thread::spawn(move || {
             let Ok(signal) = signals.wait() else { return };
@@ -363,21 +525,40 @@ impl Attempt {
     }
 }
 
-/// Changes the options of a mount. Making a mount read-only must work even without the daemon, because a machine does that when
-/// it shuts down.
-fn remount(place: &Place, dir: &Path, options: &MountOptions, namespace: Option<&Path>) -> Outcome<()> {
+/// Changes the options of a mount. Making a mount read-only must work even without the daemon,
+/// because a machine does that when it shuts down.
+fn remount(
+    place: &Place,
+    dir: &Path,
+    options: &MountOptions,
+    namespace: Option<&Path>,
+) -> Outcome<()> {
     if let (None, Ok(options)) = (namespace, bind_options(options))
         && remount_directory(place, dir, options)?
     {
         return Ok(());
     }
     let dir = in_namespace(namespace, || {
-        fuse::remount(dir, &options.parsed).context(|| format!("cannot remount {}", dir.display()))?;
+        fuse::remount(dir, &options.parsed)
+            .context(|| format!("cannot remount {}", dir.display()))?;
         mount_point(dir)
     })?;
-    let Some(client) = place.client().ok().filter(|client| client.call(Request::Ping, QUICK).is_ok()) else { return Ok(()) };
-    let kept = options.kept.iter().filter(|option| *option != "remount").cloned().collect();
-    client.call(Request::Remount { dir, options: kept }, QUICK).map(drop)
+    let Some(client) = place
+        .client()
+        .ok()
+        .filter(|client| client.call(Request::Ping, QUICK).is_ok())
+    else {
+        return Ok(());
+    };
+    let kept = options
+        .kept
+        .iter()
+        .filter(|option| *option != "remount")
+        .cloned()
+        .collect();
+    client
+        .call(Request::Remount { dir, options: kept }, QUICK)
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -387,8 +568,26 @@ mod tests {
     #[test]
     fn only_an_option_asks_for_all() {
         let asks = |line: &str| asks_for_all(&line.replace(' ', "\0"));
-        assert!(["mount -a", "/bin/mount -va -O _netdev", "mount --all", "mount -at pulsarfs"].into_iter().all(asks));
-        assert!(!["mount data /a", "mount -tpulsarfs -onoatime data /a", "mount --fake /a", "sh -a"].into_iter().any(asks));
+        assert!(
+            [
+                "mount -a",
+                "/bin/mount -va -O _netdev",
+                "mount --all",
+                "mount -at pulsarfs"
+            ]
+            .into_iter()
+            .all(asks)
+        );
+        assert!(
+            ![
+                "mount data /a",
+                "mount -tpulsarfs -onoatime data /a",
+                "mount --fake /a",
+                "sh -a"
+            ]
+            .into_iter()
+            .any(asks)
+        );
     }
 
     #[test]
@@ -398,12 +597,21 @@ mod tests {
         std::fs::create_dir_all(here.join("srv/files")).unwrap();
         std::os::unix::fs::symlink("srv/files", here.join("data")).unwrap();
         std::os::unix::fs::symlink("srv", here.join("home")).unwrap();
-        let name =
-            |path: &str, known: &[&str]| choose_name(&here.join(path), &here, known.iter().copied()).map_err(|e| e.message);
+        let name = |path: &str, known: &[&str]| {
+            choose_name(&here.join(path), &here, known.iter().copied()).map_err(|e| e.message)
+        };
         assert_eq!(name("srv/files", &["files", "data"]).unwrap(), "data");
         assert_eq!(name("srv", &["home"]).unwrap(), "home");
         assert_eq!(name("srv", &[]).unwrap(), "srv");
-        assert!(name("srv", &["home", "srv"]).unwrap_err().contains("home and srv"));
-        assert!(name("srv/files", &["files"]).unwrap_err().contains("not the name"));
+        assert!(
+            name("srv", &["home", "srv"])
+                .unwrap_err()
+                .contains("home and srv")
+        );
+        assert!(
+            name("srv/files", &["files"])
+                .unwrap_err()
+                .contains("not the name")
+        );
     }
 }

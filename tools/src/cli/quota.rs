@@ -25,7 +25,8 @@ const HEADS: [&str; 6] = ["WHO", "USED", "FULL", "LIMIT", "FILES", "FILE LIMIT"]
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QuotaCommand {
-    /// Set the limits of a directory, a user or a group. Without a limit, it only counts for 'pulsar du'
+    /// Set the limits of a directory, a user or a group. Without a limit, it only counts for
+    /// 'pulsar du'
     Set {
         #[command(flatten)]
         owner: Owner,
@@ -36,7 +37,8 @@ pub(super) enum QuotaCommand {
         #[arg(long, value_name = "N", value_parser = files_limit)]
         files: Option<NewLimit>,
     },
-    /// List the use and the limits of directories, users and groups. An ordinary user sees their own
+    /// List the use and the limits of directories, users and groups. An ordinary user sees their
+    /// own
     List {
         /// Name of the file system, or a directory in it [default: all file systems]
         #[arg(value_name = "FS|DIR")]
@@ -88,7 +90,9 @@ fn size_limit(text: &str) -> Result<NewLimit, String> {
         return Ok(NewLimit::Unlimited);
     }
     match text.parse()? {
-        Size(bytes @ ..4096) => Err(format!("{bytes} bytes is less than a block; add a unit, as in 500G, or write 'none'")),
+        Size(bytes @ ..4096) => Err(format!(
+            "{bytes} bytes is less than a block; add a unit, as in 500G, or write 'none'"
+        )),
         Size(bytes) => Ok(NewLimit::Of(bytes)),
     }
 }
@@ -96,47 +100,90 @@ fn size_limit(text: &str) -> Result<NewLimit, String> {
 fn files_limit(text: &str) -> Result<NewLimit, String> {
     let lower = text.trim().to_ascii_lowercase().replace('_', "");
     let units = [('k', 1e3), ('m', 1e6), ('g', 1e9)];
-    let (number, unit) =
-        units.into_iter().find_map(|(mark, unit)| Some((lower.strip_suffix(mark)?, unit))).unwrap_or((&lower, 1.0));
-    match number.trim_end().parse::<f64>().map(|number| (number * unit).round()) {
+    let (number, unit) = units
+        .into_iter()
+        .find_map(|(mark, unit)| Some((lower.strip_suffix(mark)?, unit)))
+        .unwrap_or((&lower, 1.0));
+    match number
+        .trim_end()
+        .parse::<f64>()
+        .map(|number| (number * unit).round())
+    {
         _ if lower == "none" => Ok(NewLimit::Unlimited),
         // "1.000" means a thousand in many countries.
-        Ok(files) if (1.0..1e15).contains(&files) && (number != lower || !number.contains('.')) => Ok(NewLimit::Of(files as u64)),
-        _ => Err(format!("'{text}' is not a number of files; write 5000, 50k, 1M or 'none'")),
+        Ok(files) if (1.0..1e15).contains(&files) && (number != lower || !number.contains('.')) => {
+            Ok(NewLimit::Of(files as u64))
+        }
+        _ => Err(format!(
+            "'{text}' is not a number of files; write 5000, 50k, 1M or 'none'"
+        )),
     }
 }
 
 fn id_of(text: &str, kind: &str, by_name: Option<u32>) -> Result<u32, String> {
-    let id = by_name.or_else(|| text.parse().ok()).filter(|id| *id != u32::MAX);
-    id.ok_or_else(|| format!("this machine knows no {kind} '{text}'; give a name that it knows, or a number"))
+    let id = by_name
+        .or_else(|| text.parse().ok())
+        .filter(|id| *id != u32::MAX);
+    id.ok_or_else(|| {
+        format!("this machine knows no {kind} '{text}'; give a name that it knows, or a number")
+    })
 }
 
 fn user(text: &str) -> Result<u32, String> {
-    id_of(text, "user", User::from_name(text).ok().flatten().map(|user| user.uid.as_raw()))
+    id_of(
+        text,
+        "user",
+        User::from_name(text)
+            .ok()
+            .flatten()
+            .map(|user| user.uid.as_raw()),
+    )
 }
 
 fn group(text: &str) -> Result<u32, String> {
-    id_of(text, "group", Group::from_name(text).ok().flatten().map(|group| group.gid.as_raw()))
+    id_of(
+        text,
+        "group",
+        Group::from_name(text)
+            .ok()
+            .flatten()
+            .map(|group| group.gid.as_raw()),
+    )
 }
 
 /// The file system of a directory, and the directory.
 fn locate(dir: &Path) -> Outcome<(String, Subject)> {
     let found = std::fs::metadata(dir).context(|| format!("cannot find {}", dir.display()))?;
     let device = linux::Device::of(found.dev());
-    let fs = mounted()?.into_iter().find(|mount| mount.device == device).map(|mount| mount.name().to_owned());
+    let fs = mounted()?
+        .into_iter()
+        .find(|mount| mount.device == device)
+        .map(|mount| mount.name().to_owned());
     let refuse = |why| Err(Failure::new(format!("{} {why}", dir.display())));
     match fs {
         None => refuse("is not in a mount of Pulsar"),
         Some(_) if !found.is_dir() => refuse("is not a directory"),
-        Some(fs) if fs.contains('@') || found.ino() >> 56 != 0 => refuse("is in a snapshot, which has no quotas"),
-        Some(fs) => Ok((fs, if found.ino() == FUSE_ROOT { Subject::Root } else { Subject::Directory(found.ino()) })),
+        Some(fs) if fs.contains('@') || found.ino() >> 56 != 0 => {
+            refuse("is in a snapshot, which has no quotas")
+        }
+        Some(fs) => Ok((
+            fs,
+            if found.ino() == FUSE_ROOT {
+                Subject::Root
+            } else {
+                Subject::Directory(found.ino())
+            },
+        )),
     }
 }
 
-/// A word without a slash is a file system, so the working directory never changes what a command means.
+/// A word without a slash is a file system, so the working directory never changes what a command
+/// means.
 fn resolve(target: &Path) -> Outcome<(String, Subject)> {
     match target.to_str() {
-        Some(name) if !name.contains('/') && ![".", ".."].contains(&name) => Ok((name.into(), Subject::Root)),
+        Some(name) if !name.contains('/') && ![".", ".."].contains(&name) => {
+            Ok((name.into(), Subject::Root))
+        }
         _ => locate(target),
     }
 }
@@ -145,13 +192,21 @@ impl Owner {
     fn resolve(&self) -> Outcome<(String, Subject)> {
         let (fs, dir) = resolve(&self.target)?;
         let person = match *self {
-            Owner { user: Some(_), .. } | Owner { every_user: true, .. } => Subject::User(self.user),
-            Owner { group: Some(_), .. } | Owner { every_group: true, .. } => Subject::Group(self.group),
+            Owner { user: Some(_), .. }
+            | Owner {
+                every_user: true, ..
+            } => Subject::User(self.user),
+            Owner { group: Some(_), .. }
+            | Owner {
+                every_group: true, ..
+            } => Subject::Group(self.group),
             _ => return Ok((fs, dir)),
         };
         if self.target != Path::new(&fs) {
-            let text =
-                format!("the quota of a user or a group holds in the whole file system; write {fs} instead of the directory");
+            let text = format!(
+                "the quota of a user or a group holds in the whole file system; write {fs} \
+                 instead of the directory"
+            );
             return Err(Failure::new(text).code(EXIT_USAGE));
         }
         Ok((fs, person))
@@ -162,11 +217,23 @@ pub(super) fn run(place: &Place, command: QuotaCommand) -> Outcome<u8> {
     let (fs, order) = match command {
         QuotaCommand::Set { owner, size, files } => {
             let (fs, subject) = owner.resolve()?;
-            (fs, QuotaOrder::Set { subject, bytes: size.unwrap_or_default(), files: files.unwrap_or_default() })
+            (
+                fs,
+                QuotaOrder::Set {
+                    subject,
+                    bytes: size.unwrap_or_default(),
+                    files: files.unwrap_or_default(),
+                },
+            )
         }
-        QuotaCommand::Remove(owner) => owner.resolve().map(|(fs, subject)| (fs, QuotaOrder::Remove(subject)))?,
+        QuotaCommand::Remove(owner) => owner
+            .resolve()
+            .map(|(fs, subject)| (fs, QuotaOrder::Remove(subject)))?,
         QuotaCommand::List { target: None, json } => return list_all(place, json),
-        QuotaCommand::List { target: Some(target), json: as_json } => {
+        QuotaCommand::List {
+            target: Some(target),
+            json: as_json,
+        } => {
             let list = list(place, resolve(&target)?.0, None)?;
             if as_json {
                 json(&list)?
@@ -188,7 +255,11 @@ pub(super) fn run(place: &Place, command: QuotaCommand) -> Outcome<u8> {
 fn list(place: &Place, fs: String, only: Option<Subject>) -> Outcome<QuotaList> {
     let request = Request::Quotas(fs, QuotaOrder::List(only));
     // `ask` begins with a request that the public socket does not answer.
-    let answer = if Uid::effective().is_root() { ask(place, request)? } else { place.client()?.call(request, CHANGE)? };
+    let answer = if Uid::effective().is_root() {
+        ask(place, request)?
+    } else {
+        place.client()?.call(request, CHANGE)?
+    };
     expect_answer!(answer, Answer::Quotas(list) => Ok(list))
 }
 
@@ -213,13 +284,22 @@ fn list_all(place: &Place, as_json: bool) -> Outcome<u8> {
         }
     }
     if as_json {
-        json(&AllQuotas { schema_version: SCHEMA_VERSION, filesystems })?;
+        json(&AllQuotas {
+            schema_version: SCHEMA_VERSION,
+            filesystems,
+        })?;
     } else if !filesystems.is_empty() {
-        let rows = filesystems
-            .iter()
-            .flat_map(|(fs, list)| list.accounts.iter().map(move |account| [vec![fs.clone()], row(account)].concat()));
+        let rows = filesystems.iter().flat_map(|(fs, list)| {
+            list.accounts
+                .iter()
+                .map(move |account| [vec![fs.clone()], row(account)].concat())
+        });
         table(&[&["FS"][..], &HEADS].concat(), rows);
-        filesystems.values().find(|list| list.is_counting).into_iter().for_each(warn_of_count);
+        filesystems
+            .values()
+            .find(|list| list.is_counting)
+            .into_iter()
+            .for_each(warn_of_count);
     } else if code == 0 {
         say!("no quotas");
     }
@@ -231,42 +311,78 @@ pub(super) fn du(place: &Place, args: &DuArgs) -> Outcome<u8> {
     let list = list(place, fs, Some(subject))?;
     let Some(account) = list.accounts.first() else {
         let path = std::path::absolute(&args.dir).unwrap_or_else(|_| args.dir.clone());
-        let unless = if Uid::effective().is_root() { "" } else { ", or you may not enter it" };
+        let unless = if Uid::effective().is_root() {
+            ""
+        } else {
+            ", or you may not enter it"
+        };
         bail!(
-            "nothing counts {dir} yet{unless}; 'pulsar quota set {}' begins that, without a limit. A hard link or the rename of a \
-             directory across its border then fails with EXDEV: 'mv' copies instead, but some programs give up",
+            "nothing counts {dir} yet{unless}; 'pulsar quota set {}' begins that, without a \
+             limit. A hard link or the rename of a directory across its border then fails with \
+             EXDEV: 'mv' copies instead, but some programs give up",
             path.display()
         );
     };
     if args.json {
         json(&list)?;
     } else {
-        say!("{}\t{} files\t{dir}", human(account.used_bytes), account.files);
+        say!(
+            "{}\t{} files\t{dir}",
+            human(account.used_bytes),
+            account.files
+        );
         warn_of_count(&list);
     }
     Ok(0)
 }
 
 pub(super) fn name_of(account: &QuotaStatus) -> String {
-    let named = |kind, id: u32, name: Option<String>| format!("{kind} {}", name.unwrap_or_else(|| id.to_string()));
+    let named = |kind, id: u32, name: Option<String>| {
+        format!("{kind} {}", name.unwrap_or_else(|| id.to_string()))
+    };
     match account.subject {
-        Subject::Root | Subject::Directory(_) => account.path.as_deref().unwrap_or_default().escape_debug().to_string(),
+        Subject::Root | Subject::Directory(_) => account
+            .path
+            .as_deref()
+            .unwrap_or_default()
+            .escape_debug()
+            .to_string(),
         Subject::User(None) => "every user".into(),
         Subject::Group(None) => "every group".into(),
-        Subject::User(Some(id)) => named("user", id, User::from_uid(Uid::from_raw(id)).ok().flatten().map(|user| user.name)),
-        Subject::Group(Some(id)) => named("group", id, Group::from_gid(Gid::from_raw(id)).ok().flatten().map(|group| group.name)),
+        Subject::User(Some(id)) => named(
+            "user",
+            id,
+            User::from_uid(Uid::from_raw(id))
+                .ok()
+                .flatten()
+                .map(|user| user.name),
+        ),
+        Subject::Group(Some(id)) => named(
+            "group",
+            id,
+            Group::from_gid(Gid::from_raw(id))
+                .ok()
+                .flatten()
+                .map(|group| group.name),
+        ),
     }
 }
 
 fn row(account: &QuotaStatus) -> Vec<String> {
     let is_default = matches!(account.subject, Subject::User(None) | Subject::Group(None));
-    let [used, files] =
-        [human(account.used_bytes), account.files.to_string()].map(|own| if is_default { "-".into() } else { own });
-    let limits = [account.limit_bytes.map(human), account.limit_files.map(|files| files.to_string())];
+    let [used, files] = [human(account.used_bytes), account.files.to_string()]
+        .map(|own| if is_default { "-".into() } else { own });
+    let limits = [
+        account.limit_bytes.map(human),
+        account.limit_files.map(|files| files.to_string()),
+    ];
     let [limit, files_limit] = limits.map(|limit| limit.unwrap_or_else(|| "none".into()));
     // Only an account at its limit shows 100 %.
     let full = account.fullness().into_iter().flatten().reduce(f64::max);
-    let full = full.map_or_else(|| "-".into(), |part| format!("{}%", (100.0 * part + 1e-9).floor()));
+    let full = full.map_or_else(
+        || "-".into(),
+        |part| format!("{}%", (100.0 * part + 1e-9).floor()),
+    );
     vec![name_of(account), used, full, limit, files, files_limit]
 }
 
@@ -291,9 +407,19 @@ mod tests {
 
     #[test]
     fn limits_read_as_people_type_them() {
-        assert_eq!(["1M", "50 k", "1.5m", "7"].map(files_limit), [1_000_000, 50_000, 1_500_000, 7].map(|n| Ok(NewLimit::Of(n))));
-        assert!(["0", "-1", "1.000", "1,000", "many", "inf"].into_iter().all(|bad| files_limit(bad).is_err()));
-        assert_eq!((size_limit("5 GiB"), size_limit("None")), (Ok(NewLimit::Of(5 << 30)), Ok(NewLimit::Unlimited)));
+        assert_eq!(
+            ["1M", "50 k", "1.5m", "7"].map(files_limit),
+            [1_000_000, 50_000, 1_500_000, 7].map(|n| Ok(NewLimit::Of(n)))
+        );
+        assert!(
+            ["0", "-1", "1.000", "1,000", "many", "inf"]
+                .into_iter()
+                .all(|bad| files_limit(bad).is_err())
+        );
+        assert_eq!(
+            (size_limit("5 GiB"), size_limit("None")),
+            (Ok(NewLimit::Of(5 << 30)), Ok(NewLimit::Unlimited))
+        );
         assert!(size_limit("500").is_err_and(|why| why.contains("add a unit")));
     }
 }

@@ -1,4 +1,5 @@
-//! `pulsar receive`: applies a stream to a directory. Only a directory on Pulsar needs a daemon, which takes its snapshots.
+//! `pulsar receive`: applies a stream to a directory. Only a directory on Pulsar needs a daemon,
+//! which takes its snapshots.
 
 use super::Place;
 use super::restore::{Site, warn_of};
@@ -14,7 +15,9 @@ use node::failure::{Context, EXIT_USAGE, Failure, Outcome, bail};
 use node::report::names::show_name;
 use node::report::size::human;
 use node::report::status::SCHEMA_VERSION;
-use node::report::transfer::{DifferenceLine, FlawedFile, Flaws, PartialStream, SnapshotId, TargetReport};
+use node::report::transfer::{
+    DifferenceLine, FlawedFile, Flaws, PartialStream, SnapshotId, TargetReport,
+};
 use std::cell::Cell;
 use std::io::{self, BufReader, IsTerminal, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -29,7 +32,8 @@ const CHANGES_SHOWN: usize = 3;
 const FILES_SHOWN: usize = 10;
 /// After a stream that has taken longer, the receiver looks for foreign changes again.
 const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// How long a replication's stream may pause. sshd notices a dead source only after hours, and the receiver locks the target.
+/// How long a replication's stream may pause. sshd notices a dead source only after hours, and the
+/// receiver locks the target.
 const SILENCE_MAX_MS: u16 = 60_000;
 
 /// An input that fails after some milliseconds of silence.
@@ -37,8 +41,15 @@ struct Impatient<'a, F>(F, &'a Cell<Option<u16>>);
 
 impl<F: AsFd> Read for Impatient<'_, F> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], self.1.get())? == 0 {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the source has fallen silent"));
+        if poll(
+            &mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)],
+            self.1.get(),
+        )? == 0
+        {
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the source has fallen silent",
+            ));
         }
         Ok(rustix::io::read(&self.0, buffer)?)
     }
@@ -48,13 +59,16 @@ impl<F: AsFd> Read for Impatient<'_, F> {
 pub(super) struct ReceiveArgs {
     /// The directory, on any file system. The first stream needs an empty or a new one
     pub(super) dir: PathBuf,
-    /// Only print what the directory has received. A stream that has arrived gets its last step first
+    /// Only print what the directory has received. A stream that has arrived gets its last step
+    /// first
     #[arg(long)]
     state: bool,
-    /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip the files that the directory refuses. Replace a stream that has arrived in part
+    /// Undo the changes that others have made in a directory on Pulsar. A snapshot keeps them. Skip
+    /// the files that the directory refuses. Replace a stream that has arrived in part
     #[arg(long, conflicts_with = "state")]
     pub(super) force: bool,
-    /// Change the files while the stream arrives. That needs no space to stage, but a break leaves the copy between two snapshots
+    /// Change the files while the stream arrives. That needs no space to stage, but a break leaves
+    /// the copy between two snapshots
     #[arg(long, conflicts_with_all = ["state", "drop", "lacks"])]
     in_place: bool,
     /// Only print, as JSON, what the directory asks of the next stream of its replication
@@ -63,7 +77,8 @@ pub(super) struct ReceiveArgs {
     /// Only drop the stream that has arrived in part
     #[arg(long, conflicts_with_all = ["state", "force"])]
     drop: bool,
-    /// Only remove .pulsar-receive/aside, with the files that streams have moved there. This works in a replica too
+    /// Only remove .pulsar-receive/aside, with the files that streams have moved there. This works
+    /// in a replica too
     #[arg(long, conflicts_with_all = ["state", "force", "drop", "lacks", "in_place", "json"])]
     pub(super) empty_aside: bool,
     /// Print JSON
@@ -78,11 +93,24 @@ fn state_of(dir: &Path) -> Outcome<TargetState> {
 }
 
 fn flaws(state: &TargetState) -> Flaws {
-    let shown = |note: &Note| FlawedFile { path: show_name(note.path.as_bytes()), reason: show_name(note.reason.as_bytes()) };
-    let lacks = |is_skipped| state.tally.lacks.values().filter(move |lack| lack.is_skipped == is_skipped);
+    let shown = |note: &Note| FlawedFile {
+        path: show_name(note.path.as_bytes()),
+        reason: show_name(note.reason.as_bytes()),
+    };
+    let lacks = |is_skipped| {
+        state
+            .tally
+            .lacks
+            .values()
+            .filter(move |lack| lack.is_skipped == is_skipped)
+    };
     let notes = |is_skipped| lacks(is_skipped).filter_map(|lack| lack.note.as_ref());
     let (verified, found) = &state.differences;
-    let differing = if *verified > 0 { Vec::from_iter(found) } else { notes(false).take(FILES_SHOWN).collect() };
+    let differing = if *verified > 0 {
+        Vec::from_iter(found)
+    } else {
+        notes(false).take(FILES_SHOWN).collect()
+    };
     Flaws {
         skipped: lacks(true).count() as u64,
         first_skipped: notes(true).take(FILES_SHOWN).map(shown).collect(),
@@ -97,14 +125,40 @@ fn flaws(state: &TargetState) -> Flaws {
 /// Says how a copy falls short of its snapshot.
 pub(super) fn flaw_lines(flaws: &Flaws) -> Vec<String> {
     let counts = [
-        (flaws.skipped.saturating_sub(flaws.first_skipped.len() as u64), "further files are skipped"),
-        (flaws.differences.saturating_sub(flaws.first_differences.len() as u64), "further files differ"),
-        (flaws.refused_owners, "files lack their owner, group or set-id bits; only root can set those"),
-        (flaws.refused_attributes, "files lack access lists, extended attributes or flags that the target refuses"),
+        (
+            flaws
+                .skipped
+                .saturating_sub(flaws.first_skipped.len() as u64),
+            "further files are skipped",
+        ),
+        (
+            flaws
+                .differences
+                .saturating_sub(flaws.first_differences.len() as u64),
+            "further files differ",
+        ),
+        (
+            flaws.refused_owners,
+            "files lack their owner, group or set-id bits; only root can set those",
+        ),
+        (
+            flaws.refused_attributes,
+            "files lack access lists, extended attributes or flags that the target refuses",
+        ),
     ];
-    let files = flaws.first_skipped.iter().map(|file| format!("skipped {file}"));
+    let files = flaws
+        .first_skipped
+        .iter()
+        .map(|file| format!("skipped {file}"));
     let files = files.chain(flaws.first_differences.iter().map(ToString::to_string));
-    files.chain(counts.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count} {text}"))).collect()
+    files
+        .chain(
+            counts
+                .iter()
+                .filter(|(count, _)| *count > 0)
+                .map(|(count, text)| format!("{count} {text}")),
+        )
+        .collect()
 }
 
 fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
@@ -117,12 +171,22 @@ fn report(place: &Place, dir: &Path) -> Outcome<TargetReport> {
         is_staged: !state.is_in_place(),
         is_full: partial.is_full,
     });
-    let (site, flaws) = (if dir.exists() { Site::of(place, dir)? } else { None }, flaws(&state));
+    let (site, flaws) = (
+        if dir.exists() {
+            Site::of(place, dir)?
+        } else {
+            None
+        },
+        flaws(&state),
+    );
     Ok(TargetReport {
         schema_version: SCHEMA_VERSION,
         current: state.current.as_ref().map(SnapshotId::from),
         partial,
-        snapshots: site.map(|site| site.bases()).transpose()?.unwrap_or_default(),
+        snapshots: site
+            .map(|site| site.bases())
+            .transpose()?
+            .unwrap_or_default(),
         has_gaps: state.has_gaps || flaws.skipped > 0,
         versions: VERSIONS.into(),
         flaws,
@@ -138,11 +202,21 @@ fn print_state(dir: &Path, state: &TargetState) {
     let (dir, name) = (dir.display(), |text: &str| show_name(text.as_bytes()));
     match (state.partial(), &state.current) {
         (Some(partial), current) => {
-            let whole = current.as_ref().filter(|_| !state.is_in_place() && !state.is_torn);
-            let whole = whole.map(|current| format!(" beside the whole {}", name(&current.name))).unwrap_or_default();
-            say!("{dir} has a part of {}{whole}; continue with '{}'", name(&partial.subject.to.name), name(&partial.command()));
+            let whole = current
+                .as_ref()
+                .filter(|_| !state.is_in_place() && !state.is_torn);
+            let whole = whole
+                .map(|current| format!(" beside the whole {}", name(&current.name)))
+                .unwrap_or_default();
+            say!(
+                "{dir} has a part of {}{whole}; continue with '{}'",
+                name(&partial.subject.to.name),
+                name(&partial.command())
+            );
         }
-        _ if state.is_torn => say!("{dir} lies between two snapshots; 'pulsar replicate verify --repair' mends it"),
+        _ if state.is_torn => {
+            say!("{dir} lies between two snapshots; 'pulsar replicate verify --repair' mends it")
+        }
         (None, Some(current)) => say!("{dir} has {}", name(&current.name)),
         (None, None) => say!("{dir} has received nothing"),
     }
@@ -150,34 +224,64 @@ fn print_state(dir: &Path, state: &TargetState) {
 
 fn explain(error: ReceiveError) -> Failure {
     Failure::new(match error {
-        ReceiveError::NoSpace { needed, free, may_fit_in_place } => {
+        ReceiveError::NoSpace {
+            needed,
+            free,
+            may_fit_in_place,
+        } => {
             let remedy = match may_fit_in_place {
-                true => "Free some space, or use --in-place, which changes the copy while the stream arrives",
+                true => {
+                    "Free some space, or use --in-place, which changes the copy while the stream \
+                     arrives"
+                }
                 false => "Delete snapshots there, or add space; --in-place would not fit either",
             };
             let (needed, free) = (human(needed), human(free));
             format!(
-                "it needs at least {needed} to stage the stream, and has {free}: No space left on device. The copy is unchanged. {remedy}"
+                "it needs at least {needed} to stage the stream, and has {free}: No space left on \
+                 device. The copy is unchanged. {remedy}"
             )
         }
-        ReceiveError::File(..) => format!("{error}; --force skips such files, and deletes what it cannot move in the copy"),
+        ReceiveError::File(..) => format!(
+            "{error}; --force skips such files, and deletes what it cannot move in the copy"
+        ),
         _ => error.to_string(),
     })
 }
 
-/// Drops the collector's changes. After a crash it moves files to `lost+found`, and that must not stop a replication.
+/// Drops the collector's changes. After a crash it moves files to `lost+found`, and that must not
+/// stop a replication.
 fn foreign(mut changes: Vec<DifferenceLine>) -> Vec<DifferenceLine> {
-    let is_rescued = |path: &String| path.split('/').nth(1).is_some_and(|top| top.as_bytes() == LOST_AND_FOUND);
-    if changes.extract_if(.., |line| is_rescued(&line.path) && line.to.iter().all(is_rescued)).count() > 0 {
+    let is_rescued = |path: &String| {
+        path.split('/')
+            .nth(1)
+            .is_some_and(|top| top.as_bytes() == LOST_AND_FOUND)
+    };
+    if changes
+        .extract_if(.., |line| {
+            is_rescued(&line.path) && line.to.iter().all(is_rescued)
+        })
+        .count()
+        > 0
+    {
         changes.retain(|line| line.path != "/");
     }
     changes
 }
 
-/// Refuses the first stream of a replication into its own file system. Each run would copy the copy again.
+/// Refuses the first stream of a replication into its own file system. Each run would copy the copy
+/// again.
 fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Outcome<()> {
-    let (is_first, sent) = (subject.is_replica && subject.from.is_none(), SnapshotId::from(&subject.to));
-    let has_come = target.continues(subject) || target.state.current.as_ref().is_some_and(|own| own.uuid == subject.to.uuid);
+    let (is_first, sent) = (
+        subject.is_replica && subject.from.is_none(),
+        SnapshotId::from(&subject.to),
+    );
+    let has_come = target.continues(subject)
+        || target
+            .state
+            .current
+            .as_ref()
+            .is_some_and(|own| own.uuid == subject.to.uuid);
     if is_first && !has_come && site.bases()?.iter().any(|own| own.uuid == sent.uuid) {
         bail!("it lies in the file system that the replication copies; choose a directory outside");
     }
@@ -188,29 +292,47 @@ fn refuse_own_source(site: &Site, target: &Target<'_>, subject: &Subject) -> Out
 fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool) -> Outcome<()> {
     refuse_own_source(site, target, subject)?;
     let is_in_place = target.state.is_in_place();
-    let Some(from) = subject.from.as_ref().filter(|_| !is_in_place || force && !target.continues(subject)) else {
+    let Some(from) = subject
+        .from
+        .as_ref()
+        .filter(|_| !is_in_place || force && !target.continues(subject))
+    else {
         return Ok(());
     };
-    let (wanted, is_base) = (SnapshotId::from(from), target.state.base().is_some_and(|own| own.uuid == from.uuid));
-    let Some(SnapshotId { name, .. }) = site.bases()?.into_iter().find(|base| base.uuid == wanted.uuid) else {
+    let (wanted, is_base) = (
+        SnapshotId::from(from),
+        target.state.base().is_some_and(|own| own.uuid == from.uuid),
+    );
+    let Some(SnapshotId { name, .. }) = site
+        .bases()?
+        .into_iter()
+        .find(|base| base.uuid == wanted.uuid)
+    else {
         if is_base && !force && target.state.compared.is_none() {
             let name = show_name(from.name.as_bytes());
-            bail!("its snapshot {name} is deleted or has reverted, so it cannot check for changes; --force skips the check");
+            bail!(
+                "its snapshot {name} is deleted or has reverted, so it cannot check for changes; \
+                 --force skips the check"
+            );
         }
         return Ok(());
     };
     let changes = foreign(site.diff((Some(name.clone()), None))?);
     if !changes.is_empty() && !force {
-        let some = Vec::from_iter(changes.iter().take(CHANGES_SHOWN).map(ToString::to_string)).join(", ");
+        let some =
+            Vec::from_iter(changes.iter().take(CHANGES_SHOWN).map(ToString::to_string)).join(", ");
         let count = changes.len();
         bail!(
-            "it has {count} changes since {name} ({some}); after a fail-over, replicate the other way. \
-             Otherwise --force undoes them, and keeps them in a snapshot"
+            "it has {count} changes since {name} ({some}); after a fail-over, replicate the other \
+             way. Otherwise --force undoes them, and keeps them in a snapshot"
         );
     }
     if !changes.is_empty() {
         let saved = site.restore(&name, true)?;
-        eprintln!("the snapshot {saved} keeps the {} changes that were undone", changes.len());
+        eprintln!(
+            "the snapshot {saved} keeps the {} changes that were undone",
+            changes.len()
+        );
     }
     if !changes.is_empty() || !is_base || is_in_place || target.state.is_torn {
         target.finish(from, &subject.dir).map_err(explain)?;
@@ -219,9 +341,16 @@ fn prepare(site: &Site, target: &mut Target<'_>, subject: &Subject, force: bool)
 }
 
 /// Locks a directory for some work.
-fn with_target<T>(place: &Place, dir: &Path, work: impl FnOnce(Option<&Site>, &mut Target<'_>) -> Outcome<T>) -> Outcome<T> {
+fn with_target<T>(
+    place: &Place,
+    dir: &Path,
+    work: impl FnOnce(Option<&Site>, &mut Target<'_>) -> Outcome<T>,
+) -> Outcome<T> {
     let site = Site::of(place, dir)?;
-    let sync = |root: &OwnedFd| site.as_ref().map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root));
+    let sync = |root: &OwnedFd| {
+        site.as_ref()
+            .map_or_else(|| Ok(rustix::fs::syncfs(root)?), |site| site.sync(root))
+    };
     let mut target = Target::open(dir, &sync).map_err(explain)?;
     if site.is_some() {
         target.expect_snapshots();
@@ -231,67 +360,120 @@ fn with_target<T>(place: &Place, dir: &Path, work: impl FnOnce(Option<&Site>, &m
 
 /// Runs the last step of a stream that has arrived, and returns the name of its snapshot.
 fn complete(site: Option<&Site>, target: &mut Target<'_>) -> Outcome<Option<String>> {
-    let Some((subject, omissions)) = target.last_step().map_err(explain)? else { return Ok(None) };
-    let name = site.map_or_else(|| Ok(show_name(subject.to.name.as_bytes())), |site| site.keep(&subject))?;
+    let Some((subject, omissions)) = target.last_step().map_err(explain)? else {
+        return Ok(None);
+    };
+    let name = site.map_or_else(
+        || Ok(show_name(subject.to.name.as_bytes())),
+        |site| site.keep(&subject),
+    )?;
     let before = target.state.tally.moved_aside;
     target.finish(&subject.to, &subject.dir).map_err(explain)?;
     warn_of(omissions);
     if let count @ 1.. = target.state.tally.moved_aside.saturating_sub(before) {
-        eprintln!("warning: {count} files of the copy differed from the source's, and have moved to .pulsar-receive/aside");
+        eprintln!(
+            "warning: {count} files of the copy differed from the source's, and have moved to \
+             .pulsar-receive/aside"
+        );
     }
     Ok(Some(name))
 }
 
 /// Reads the rest of a stream that the target has already.
 fn drain(stream: &mut Decoder<impl Read>, version: u32) -> Result<(), ReceiveError> {
-    while !if version == 1 { stream.record()? == Record::End } else { stream.step()? == Step::End } {}
+    while !if version == 1 {
+        stream.record()? == Record::End
+    } else {
+        stream.step()? == Step::End
+    } {}
     Ok(())
 }
 
 /// Takes a stream to its end, and returns the name of its snapshot.
-fn take(site: Option<&Site>, target: &mut Target<'_>, stream: &mut Decoder<impl Read>, beginning: &Beginning) -> Outcome<String> {
+fn take(
+    site: Option<&Site>,
+    target: &mut Target<'_>,
+    stream: &mut Decoder<impl Read>,
+    beginning: &Beginning,
+) -> Outcome<String> {
     let (subject, force) = (&beginning.header.subject, target.may_skip);
-    let (name, compares) = (show_name(subject.to.name.as_bytes()), matches!(beginning.header.purpose, Purpose::Compare(_)));
+    let (name, compares) = (
+        show_name(subject.to.name.as_bytes()),
+        matches!(beginning.header.purpose, Purpose::Compare(_)),
+    );
     let completed = match complete(site, target) {
         Err(_) if force && !target.continues(subject) => None,
         completed => completed?,
     };
-    let has_it = target.state.partial().is_none() && target.state.current.as_ref().is_some_and(|own| own.uuid == subject.to.uuid);
+    let has_it = target.state.partial().is_none()
+        && target
+            .state
+            .current
+            .as_ref()
+            .is_some_and(|own| own.uuid == subject.to.uuid);
     if has_it && !compares && (completed.is_some() || beginning.skipped > 0) {
-        return drain(stream, beginning.version).map(|()| completed.unwrap_or(name)).map_err(explain);
+        return drain(stream, beginning.version)
+            .map(|()| completed.unwrap_or(name))
+            .map_err(explain);
     }
-    site.iter().try_for_each(|site| prepare(site, target, subject, force))?;
+    site.iter()
+        .try_for_each(|site| prepare(site, target, subject, force))?;
     let checked = Instant::now();
-    warn_of(target.take(stream, beginning).map_err(|error| match target.state.partial() {
-        Some(partial) if error.is_of_stream() && !compares => {
-            Failure::new(format!("{error}; send it again with --resume {}", partial.position))
-        }
-        Some(partial) if partial.is_full => Failure::new(format!("{error}; free some space there, or let --force begin anew")),
-        _ => explain(error),
-    })?);
+    warn_of(
+        target
+            .take(stream, beginning)
+            .map_err(|error| match target.state.partial() {
+                Some(partial) if error.is_of_stream() && !compares => Failure::new(format!(
+                    "{error}; send it again with --resume {}",
+                    partial.position
+                )),
+                Some(partial) if partial.is_full => Failure::new(format!(
+                    "{error}; free some space there, or let --force begin anew"
+                )),
+                _ => explain(error),
+            })?,
+    );
     if compares {
         return Ok(name);
     }
     // After a fail-over, programs may have begun to write meanwhile.
     if checked.elapsed() > CHECK_AGAIN_AFTER && !force {
-        site.iter().try_for_each(|site| prepare(site, target, subject, false))?;
+        site.iter()
+            .try_for_each(|site| prepare(site, target, subject, false))?;
     }
     target.commit().map_err(explain)?;
     Ok(complete(site, target)?.unwrap_or(name))
 }
 
 /// Returns the name of the snapshot, and the size of the stream.
-fn receive(place: &Place, args @ ReceiveArgs { dir, force, in_place, .. }: &ReceiveArgs) -> Outcome<(String, u64)> {
+fn receive(
+    place: &Place,
+    args @ ReceiveArgs {
+        dir,
+        force,
+        in_place,
+        ..
+    }: &ReceiveArgs,
+) -> Outcome<(String, u64)> {
     let patience = Cell::new(None);
     let input = BufReader::with_capacity(256 << 10, Impatient(std::io::stdin(), &patience));
-    let (mut stream, mut beginning) = Decoder::begin(input).map_err(|error| explain(error.into()))?;
-    let (subject, purpose) = (beginning.header.subject.clone(), &mut beginning.header.purpose);
+    let (mut stream, mut beginning) =
+        Decoder::begin(input).map_err(|error| explain(error.into()))?;
+    let (subject, purpose) = (
+        beginning.header.subject.clone(),
+        &mut beginning.header.purpose,
+    );
     patience.set(subject.is_replica.then_some(SILENCE_MAX_MS));
     // The replication of an older source has no other way to ask for that.
-    if *purpose == Purpose::Stage && (*in_place || *force && subject.is_replica && beginning.version == 1) {
+    if *purpose == Purpose::Stage
+        && (*in_place || *force && subject.is_replica && beginning.version == 1)
+    {
         *purpose = Purpose::InPlace;
     }
-    if subject.from.is_none() && !dir.exists() && !matches!(purpose, Purpose::Compare(how) if !how.mends) {
+    if subject.from.is_none()
+        && !dir.exists()
+        && !matches!(purpose, Purpose::Compare(how) if !how.mends)
+    {
         std::fs::create_dir(dir).context(|| "cannot create it".into())?;
     }
     super::role::admit(place, args, Some(&subject))?;
@@ -301,16 +483,25 @@ fn receive(place: &Place, args @ ReceiveArgs { dir, force, in_place, .. }: &Rece
     })
 }
 
-/// Finishes a stream that has arrived, or drops a partial one. A directory on Pulsar then returns to its last snapshot.
-/// A snapshot keeps what that undoes, unless only the stream has written. That one would keep a full target full.
-fn drop_partial(site: Option<&Site>, target: &mut Target<'_>, only_streams_wrote: bool) -> Outcome<()> {
+/// Finishes a stream that has arrived, or drops a partial one. A directory on Pulsar then returns
+/// to its last snapshot. A snapshot keeps what that undoes, unless only the stream has written.
+/// That one would keep a full target full.
+fn drop_partial(
+    site: Option<&Site>,
+    target: &mut Target<'_>,
+    only_streams_wrote: bool,
+) -> Outcome<()> {
     if let Err(why) = complete(site, target) {
         eprintln!("warning: the last step of the stream fails, so it is dropped: {why}");
     }
     if target.state.partial().is_some() {
         target.drop_run().map_err(explain)?;
     }
-    let (Some(site), Some(current), true) = (site, target.state.current.clone(), target.state.is_torn) else { return Ok(()) };
+    let (Some(site), Some(current), true) =
+        (site, target.state.current.clone(), target.state.is_torn)
+    else {
+        return Ok(());
+    };
     let (wanted, source) = (SnapshotId::from(&current), target.state.source.clone());
     if let Some(base) = site.bases()?.iter().find(|base| base.uuid == wanted.uuid) {
         let saved = site.restore(&base.name, !only_streams_wrote)?;
@@ -325,20 +516,30 @@ fn drop_partial(site: Option<&Site>, target: &mut Target<'_>, only_streams_wrote
 /// Keeps a source from continuing its stream in a directory that a restore is about to change.
 pub(super) fn forget_partial(place: &Place, dir: &Path) -> Outcome<()> {
     // Any user can make such a directory, and must not stop a restore with it.
-    let is_own = dir.join(OWN_DIRECTORY).symlink_metadata().is_ok_and(|own| own.uid() == rustix::process::geteuid().as_raw());
-    if !is_own || !TargetState::of(dir).is_ok_and(|state| state.partial().is_some() || state.is_torn) {
+    let is_own = dir
+        .join(OWN_DIRECTORY)
+        .symlink_metadata()
+        .is_ok_and(|own| own.uid() == rustix::process::geteuid().as_raw());
+    if !is_own
+        || !TargetState::of(dir).is_ok_and(|state| state.partial().is_some() || state.is_torn)
+    {
         return Ok(());
     }
-    with_target(place, dir, |_, target| target.forget_stream().map_err(explain))
-        .context(|| format!("cannot restore in {}", dir.display()))
+    with_target(place, dir, |_, target| {
+        target.forget_stream().map_err(explain)
+    })
+    .context(|| format!("cannot restore in {}", dir.display()))
 }
 
-/// Brings a directory to its last whole state, without a link: it finishes a stream that has arrived, or drops a partial one.
-/// The report has `partial` or `is_torn` if no such state is left. A part of the first stream stays, because nothing else is there.
+/// Brings a directory to its last whole state, without a link: it finishes a stream that has
+/// arrived, or drops a partial one. The report has `partial` or `is_torn` if no such state is left.
+/// A part of the first stream stays, because nothing else is there.
 pub(super) fn settle(place: &Place, dir: &Path, only_streams_wrote: bool) -> Outcome<TargetReport> {
     let state = state_of(dir)?;
     if state.current.is_some() && (state.partial().is_some() || state.is_torn) {
-        with_target(place, dir, |site, target| drop_partial(site, target, only_streams_wrote))?;
+        with_target(place, dir, |site, target| {
+            drop_partial(site, target, only_streams_wrote)
+        })?;
     } else if state.has_arrived() {
         with_target(place, dir, complete)?;
     }
@@ -347,28 +548,62 @@ pub(super) fn settle(place: &Place, dir: &Path, only_streams_wrote: bool) -> Out
 
 pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     let (dir, before) = (&args.dir, TargetState::of(&args.dir).unwrap_or_default());
-    let (admit, takes_stream) = (|| super::role::admit(place, args, None), !args.state && !args.drop);
+    let (admit, takes_stream) = (
+        || super::role::admit(place, args, None),
+        !args.state && !args.drop,
+    );
     if args.empty_aside {
         if std::io::stdin().is_terminal() {
-            super::leave::confirm(&format!("This deletes all files in {}/{OWN_DIRECTORY}/aside.", dir.display()))?;
+            super::leave::confirm(&format!(
+                "This deletes all files in {}/{OWN_DIRECTORY}/aside.",
+                dir.display()
+            ))?;
         }
-        let empty = || with_target(place, dir, |_, target| target.empty_aside().map_err(explain));
-        return admit().and_then(|()| empty()).context(|| dir.display().to_string()).map(|()| 0);
+        let empty = || {
+            with_target(place, dir, |_, target| {
+                target.empty_aside().map_err(explain)
+            })
+        };
+        return admit()
+            .and_then(|()| empty())
+            .context(|| dir.display().to_string())
+            .map(|()| 0);
     } else if args.lacks {
-        let TargetState { numbered_by: source, tally, .. } = state_of(dir)?;
-        say!("{}", serde_json::to_string(&Wants { source, lacks: tally.lacks }).context(|| "cannot print the list".into())?);
+        let TargetState {
+            numbered_by: source,
+            tally,
+            ..
+        } = state_of(dir)?;
+        say!(
+            "{}",
+            serde_json::to_string(&Wants {
+                source,
+                lacks: tally.lacks
+            })
+            .context(|| "cannot print the list".into())?
+        );
         return Ok(0);
     } else if takes_stream {
         if std::io::stdin().is_terminal() {
-            return Err(Failure::new("the input must be a stream of 'pulsar send'; --state needs none").code(EXIT_USAGE));
+            return Err(Failure::new(
+                "the input must be a stream of 'pulsar send'; --state needs none",
+            )
+            .code(EXIT_USAGE));
         }
-        let (name, bytes) = receive(place, args).context(|| format!("cannot receive into {}", dir.display()))?;
+        let (name, bytes) =
+            receive(place, args).context(|| format!("cannot receive into {}", dir.display()))?;
         if !args.json {
-            say!("{} has {name}, after a stream of {}", dir.display(), human(bytes));
+            say!(
+                "{} has {name}, after a stream of {}",
+                dir.display(),
+                human(bytes)
+            );
         }
     } else if args.drop && (before.partial().is_some() || before.is_torn) {
         let work = |site: Option<&Site>, target: &mut Target<'_>| {
-            let only_streams_wrote = site.map(|site| super::role::only_streams_wrote(&site.client, &site.fs)).transpose()?;
+            let only_streams_wrote = site
+                .map(|site| super::role::only_streams_wrote(&site.client, &site.fs))
+                .transpose()?;
             drop_partial(site, target, only_streams_wrote.unwrap_or_default())
         };
         let dropped = admit().and_then(|()| with_target(place, dir, work));
@@ -379,7 +614,11 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
         eprintln!("warning: the last step of the stream has not ended: {why}");
     }
     if args.json {
-        return json(&TargetReport { place: Some(super::role::describe(place, args)?), ..report(place, dir)? }).map(|()| 0);
+        return json(&TargetReport {
+            place: Some(super::role::describe(place, args)?),
+            ..report(place, dir)?
+        })
+        .map(|()| 0);
     }
     let state = state_of(dir)?;
     if !takes_stream {
@@ -387,11 +626,20 @@ pub(super) fn run(place: &Place, args: &ReceiveArgs) -> Outcome<u8> {
     }
     let has_gaps = |state: &TargetState| state.has_gaps || flaws(state).skipped > 0;
     if has_gaps(&state) {
-        eprintln!("warning: the copy lacks files that the target has refused; each run of a replication tries them again");
+        eprintln!(
+            "warning: the copy lacks files that the target has refused; each run of a replication \
+             tries them again"
+        );
     }
-    flaw_lines(&flaws(&state)).iter().for_each(|line| eprintln!("warning: {line}"));
+    flaw_lines(&flaws(&state))
+        .iter()
+        .for_each(|line| eprintln!("warning: {line}"));
     // A script must learn of the first gap, unless it has allowed gaps.
-    Ok((takes_stream && !args.force && !has_gaps(&before) && (has_gaps(&state) || state.pending() > before.pending())).into())
+    Ok((takes_stream
+        && !args.force
+        && !has_gaps(&before)
+        && (has_gaps(&state) || state.pending() > before.pending()))
+    .into())
 }
 
 #[cfg(test)]
@@ -401,22 +649,38 @@ mod tests {
 
     #[test]
     fn a_silent_source_ends_the_input() {
-        let ((reader, mut writer), patience, mut all) = (io::pipe().unwrap(), Cell::new(Some(1)), Vec::new());
+        let ((reader, mut writer), patience, mut all) =
+            (io::pipe().unwrap(), Cell::new(Some(1)), Vec::new());
         io::Write::write_all(&mut writer, b"begin").unwrap();
-        let error = Impatient(reader, &patience).read_to_end(&mut all).unwrap_err();
-        assert_eq!((error.kind(), &all[..]), (io::ErrorKind::TimedOut, &b"begin"[..]));
+        let error = Impatient(reader, &patience)
+            .read_to_end(&mut all)
+            .unwrap_err();
+        assert_eq!(
+            (error.kind(), &all[..]),
+            (io::ErrorKind::TimedOut, &b"begin"[..])
+        );
     }
 
     #[test]
     fn rescued_files_are_no_foreign_changes() {
         let count = |paths: &[&str]| {
             foreign(
-                paths.iter().map(|path| DifferenceLine { change: Change::Modified, path: (*path).into(), to: None }).collect(),
+                paths
+                    .iter()
+                    .map(|path| DifferenceLine {
+                        change: Change::Modified,
+                        path: (*path).into(),
+                        to: None,
+                    })
+                    .collect(),
             )
             .len()
         };
         assert_eq!(count(&["/", "/lost+found", "/lost+found/state.json"]), 0);
-        assert_eq!(count(&["/lost+found/a", "/d/lost+found", "/lost+founder"]), 2);
+        assert_eq!(
+            count(&["/lost+found/a", "/d/lost+found", "/lost+founder"]),
+            2
+        );
         assert_eq!(count(&["/"]), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! `pulsar recover`: continues the cluster from one node, when a majority of its voters is lost for good or has lost its state.
+//! `pulsar recover`: continues the cluster from one node, when a majority of its voters is lost for
+//! good or has lost its state.
 
 use super::Place;
 use crate::setup::small_runtime;
@@ -23,7 +24,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
-    /// Continue with this node alone, and give up the data that only lost nodes have. Without this option, only show what would be lost
+    /// Continue with this node alone, and give up the data that only lost nodes have. Without this
+    /// option, only show what would be lost
     #[arg(long)]
     accept_loss: bool,
 }
@@ -35,23 +37,46 @@ fn alive(config: &Config, me: NodeId) -> Vec<NodeId> {
         found.is_some_and(|addr| TcpStream::connect_timeout(&addr, ANSWER_MAX).is_ok())
     };
     let others = config.nodes.iter().filter(|(id, _)| **id != me);
-    others.filter(|(_, node)| answers(&node.addr)).map(|(id, _)| *id).collect()
+    others
+        .filter(|(_, node)| answers(&node.addr))
+        .map(|(id, _)| *id)
+        .collect()
 }
 
-/// The running nodes with a Raft state that could continue the cluster. A node that gives no report counts.
+/// The running nodes with a Raft state that could continue the cluster. A node that gives no report
+/// counts.
 fn voting(alive: &[NodeId], reports: &Reports, me: &Survivor) -> Vec<NodeId> {
-    let stored: Vec<NodeId> = alive.iter().copied().filter(|id| !reports.get(id).is_some_and(Report::is_lost)).collect();
-    let is_old = |id| reports.get(id).is_some_and(|report| report.rank() < Some(me.config.rank()));
-    if me.has_forgotten && stored.iter().all(is_old) { Vec::new() } else { stored }
+    let stored: Vec<NodeId> = alive
+        .iter()
+        .copied()
+        .filter(|id| !reports.get(id).is_some_and(Report::is_lost))
+        .collect();
+    let is_old = |id| {
+        reports
+            .get(id)
+            .is_some_and(|report| report.rank() < Some(me.config.rank()))
+    };
+    if me.has_forgotten && stored.iter().all(is_old) {
+        Vec::new()
+    } else {
+        stored
+    }
 }
 
 /// Describes how much of each file system has no current copy on this node.
 fn missing(config: &Config, me: NodeId) -> Vec<String> {
     let (mut none, mut old) = (BTreeMap::<&str, u64>::new(), BTreeMap::<&str, u64>::new());
     for mirror in config.mirrors.values() {
-        let Some(fs) = config.filesystems.get(&mirror.fs) else { continue };
-        let here =
-            |mirror: &MirrorInfo| mirror.members.iter().find(|copy| config.node_of(copy.disk) == Some(me)).map(|c| c.state);
+        let Some(fs) = config.filesystems.get(&mirror.fs) else {
+            continue;
+        };
+        let here = |mirror: &MirrorInfo| {
+            mirror
+                .members
+                .iter()
+                .find(|copy| config.node_of(copy.disk) == Some(me))
+                .map(|c| c.state)
+        };
         let which = match here(mirror) {
             Some(MemberState::InSync) => continue,
             Some(_) => &mut old,
@@ -59,19 +84,35 @@ fn missing(config: &Config, me: NodeId) -> Vec<String> {
         };
         *which.entry(&fs.name).or_default() += u64::from(mirror.blocks) * BLOCK_SIZE as u64;
     }
-    let none = none.into_iter().map(|(fs, size)| format!("  file system {fs}: {} has no copy on this node", human(size)));
-    let old =
-        old.into_iter().map(|(fs, size)| format!("  file system {fs}: {} has only an older copy on this node", human(size)));
+    let none = none.into_iter().map(|(fs, size)| {
+        format!(
+            "  file system {fs}: {} has no copy on this node",
+            human(size)
+        )
+    });
+    let old = old.into_iter().map(|(fs, size)| {
+        format!(
+            "  file system {fs}: {} has only an older copy on this node",
+            human(size)
+        )
+    });
     none.chain(old).collect()
 }
 
 /// The newest configuration that this node's disks carry.
 fn kept(settings: &Settings) -> Outcome<Option<Config>> {
-    let devices = settings.disks.iter().filter_map(|disk| FileDevice::open_read_only(&disk.path).ok());
+    let devices = settings
+        .disks
+        .iter()
+        .filter_map(|disk| FileDevice::open_read_only(&disk.path).ok());
     small_runtime()?.block_on(async {
         let mut newest: Option<Config> = None;
         for device in devices {
-            let found = config_copy::read(&device).await.ok().flatten().map(|(_, config)| config);
+            let found = config_copy::read(&device)
+                .await
+                .ok()
+                .flatten()
+                .map(|(_, config)| config);
             newest = newest.into_iter().chain(found).max_by_key(Config::rank);
         }
         Ok(newest)
@@ -80,11 +121,17 @@ fn kept(settings: &Settings) -> Outcome<Option<Config>> {
 
 pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
     let settings = Settings::load(&place.config_file())?;
-    let node = Survivor::find(&settings.state_dir, kept(&settings)?).context(|| "cannot use this node's state".into())?;
+    let node = Survivor::find(&settings.state_dir, kept(&settings)?)
+        .context(|| "cannot use this node's state".into())?;
     let (me, config) = (node.node(), node.config.clone());
     let voters = config.nodes.values().filter(|node| node.voter).count();
     let alive = alive(&config, me);
-    say!("{} knows the state of cluster {} up to epoch {}.", node_name(&config, me), config.name, config.epoch.0);
+    say!(
+        "{} knows the state of cluster {} up to epoch {}.",
+        node_name(&config, me),
+        config.name,
+        config.epoch.0
+    );
     if node.has_forgotten {
         say!("Its file raft.redb is lost or old, so this state comes from its disks.");
     }
@@ -92,17 +139,25 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         Reports::new()
     } else {
         // Without its address this node hears nothing, and counts every running voter.
-        small_runtime()?.block_on(node.inquire(settings.address()?, &alive)).unwrap_or_default()
+        small_runtime()?
+            .block_on(node.inquire(settings.address()?, &alive))
+            .unwrap_or_default()
     };
-    let names = |nodes: &[NodeId]| Vec::from_iter(nodes.iter().map(|id| node_name(&config, *id))).join(", ");
+    let names = |nodes: &[NodeId]| {
+        Vec::from_iter(nodes.iter().map(|id| node_name(&config, *id))).join(", ")
+    };
     let mut voting = voting(&alive, &reports, &node);
     voting.retain(|id| config.nodes[id].voter);
-    let votes_here = usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
+    let votes_here =
+        usize::from(!node.has_forgotten && config.nodes.get(&me).is_some_and(|node| node.voter));
     if voters == 1 && votes_here == 1 {
         bail!("this node is already the only voter and needs no recovery: run 'pulsar start'");
     }
     if voting.len() + votes_here > voters / 2 {
-        bail!("with {} and this node, the cluster has its majority: run 'pulsar start' here", names(&voting));
+        bail!(
+            "with {} and this node, the cluster has its majority: run 'pulsar start' here",
+            names(&voting)
+        );
     }
     let newest = reports.iter().max_by_key(|(_, report)| report.rank());
     if let Some((id, _)) = newest.filter(|(_, report)| report.rank() > Some(config.rank())) {
@@ -110,40 +165,74 @@ pub(super) fn run(place: &Place, args: &RecoverArgs) -> Outcome<u8> {
         bail!("{name} knows a later state: run 'pulsar stop' and 'pulsar recover' there");
     }
     // A node that has reported knows nothing later, and follows this one with its copies.
-    let all_follow = config.nodes.keys().all(|id| *id == me || reports.contains_key(id));
-    let missing = if all_follow { Vec::new() } else { missing(&config, me) };
+    let all_follow = config
+        .nodes
+        .keys()
+        .all(|id| *id == me || reports.contains_key(id));
+    let missing = if all_follow {
+        Vec::new()
+    } else {
+        missing(&config, me)
+    };
     if !alive.is_empty() && !all_follow {
-        say!("Also running: {}. Recover on the node that knows the newest epoch; the others then follow it.", names(&alive));
+        say!(
+            "Also running: {}. Recover on the node that knows the newest epoch; the others then \
+             follow it.",
+            names(&alive)
+        );
     }
     if all_follow {
         say!("No node is absent, and none knows a later state. All nodes keep their copies.");
     } else if missing.is_empty() {
-        say!("It has a copy of everything. Only writes that the other nodes accepted while it was away are lost.");
+        say!(
+            "It has a copy of everything. Only writes that the other nodes accepted while it was \
+             away are lost."
+        );
     } else {
-        say!("If the other nodes do not come back, this data is lost or reverts to an older state:");
+        say!(
+            "If the other nodes do not come back, this data is lost or reverts to an older state:"
+        );
         missing.iter().for_each(|line| say!("{line}"));
     }
     if !args.accept_loss {
-        say!("Nothing was changed. To continue with this node alone, run 'pulsar recover --accept-loss'.");
         say!(
-            "Never run it while the other nodes may still be running, or on two nodes: both sides would accept writes, and one side would lose its own."
+            "Nothing was changed. To continue with this node alone, run 'pulsar recover \
+             --accept-loss'."
+        );
+        say!(
+            "Never run it while the other nodes may still be running, or on two nodes: both sides \
+             would accept writes, and one side would lose its own."
         );
         return Ok(0);
     }
     // The note comes first, so that no crash hides the loss.
     let (note, dir) = (Note::unbounded(Cause::Accepted), &settings.state_dir);
-    let noted = note.leave(dir).context(|| format!("cannot write to {}; nothing was changed", dir.display()));
-    let kept =
-        noted.and_then(|()| node.go_on_alone().context(|| "cannot continue with this node alone; nothing was changed".into()));
+    let noted = note
+        .leave(dir)
+        .context(|| format!("cannot write to {}; nothing was changed", dir.display()));
+    let kept = noted.and_then(|()| {
+        node.go_on_alone()
+            .context(|| "cannot continue with this node alone; nothing was changed".into())
+    });
     let kept = kept.inspect_err(|_| drop(note.withdraw(dir)))?;
-    say!("This node is now the only voter. Its previous state is in {}.", kept.display());
-    say!("Next: 'pulsar start', and 'mount -a' if a mount was still waiting. Running nodes then rejoin.");
+    say!(
+        "This node is now the only voter. Its previous state is in {}.",
+        kept.display()
+    );
+    say!(
+        "Next: 'pulsar start', and 'mount -a' if a mount was still waiting. Running nodes then \
+         rejoin."
+    );
     if !all_follow {
-        say!("Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' for new ones.");
+        say!(
+            "Run 'pulsar node remove NAME --accept-loss' for each lost node, then 'pulsar token' \
+             for new ones."
+        );
     }
     if !missing.is_empty() {
         say!(
-            "Before you remove the last lost node, copy all data that is still readable: a file system that lacks parts must then be deleted."
+            "Before you remove the last lost node, copy all data that is still readable: a file \
+             system that lacks parts must then be deleted."
         );
     }
     Ok(0)
@@ -158,6 +247,9 @@ mod tests {
     fn parts_without_a_copy_are_reported() {
         let config = three();
         let told = missing(&config, NodeId(1));
-        assert_eq!(told, ["  file system data: 1.0 GiB has no copy on this node"]);
+        assert_eq!(
+            told,
+            ["  file system data: 1.0 GiB has no copy on this node"]
+        );
     }
 }

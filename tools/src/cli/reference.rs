@@ -1,4 +1,5 @@
-//! Generates `docs/commands.md` and `docs/settings.md`. The tests fail if a page is stale, and rewrite it with `PULSAR_BLESS=1`.
+//! Generates `docs/commands.md` and `docs/settings.md`. The tests fail if a page is stale, and
+//! rewrite it with `PULSAR_BLESS=1`.
 
 use super::{help, other_programs};
 use clap::{Arg, Command};
@@ -9,7 +10,9 @@ const BLESS: &str = "PULSAR_BLESS=1 cargo test -p pulsar-tools reference";
 
 /// Escapes the characters that Markdown would take for markup.
 fn plain(text: &str) -> String {
-    text.chars().flat_map(|c| "\\|<*_$".contains(c).then_some('\\').into_iter().chain([c])).collect()
+    text.chars()
+        .flat_map(|c| "\\|<*_$".contains(c).then_some('\\').into_iter().chain([c]))
+        .collect()
 }
 
 fn about(command: &Command) -> String {
@@ -17,27 +20,53 @@ fn about(command: &Command) -> String {
 }
 
 fn argument_row(arg: &Arg) -> String {
-    let short = arg.get_long().and(arg.get_short()).map(|short| format!("-{short}, ")).unwrap_or_default();
+    let short = arg
+        .get_long()
+        .and(arg.get_short())
+        .map(|short| format!("-{short}, "))
+        .unwrap_or_default();
     let mut meaning = arg.get_help().unwrap_or_default().to_string();
     if arg.get_action().takes_values() {
         let values = arg.get_possible_values();
-        let values: Vec<&str> = values.iter().filter(|value| !value.is_hide_set()).map(|value| value.get_name()).collect();
+        let values: Vec<&str> = values
+            .iter()
+            .filter(|value| !value.is_hide_set())
+            .map(|value| value.get_name())
+            .collect();
         if !values.is_empty() {
             meaning += &format!(": {}", values.join(", "));
         }
-        if let Some(default) = arg.get_default_values().first().filter(|_| !arg.is_hide_default_value_set()) {
+        if let Some(default) = arg
+            .get_default_values()
+            .first()
+            .filter(|_| !arg.is_hide_default_value_set())
+        {
             meaning += &format!(" [default: {}]", default.display());
         }
     }
     format!("| `{short}{arg}` | {} |\n", plain(&meaning))
 }
 
-/// Describes a command and those below it. `inherited` names the options that the page has described above.
+/// Describes a command and those below it. `inherited` names the options that the page has
+/// described above.
 fn section(command: &Command, level: usize, inherited: &[&str]) -> String {
     let name = command.get_bin_name().unwrap_or(command.get_name());
-    let usage = command.clone().render_usage().to_string().replace("Usage: ", "").replace("\n       ", "\n");
-    let mut text = format!("\n{} {name}\n\n{}.\n\n```text\n{usage}\n```\n", "#".repeat(level), about(command));
-    let own = || command.get_arguments().filter(|arg| !arg.is_hide_set() && !inherited.contains(&arg.get_id().as_str()));
+    let usage = command
+        .clone()
+        .render_usage()
+        .to_string()
+        .replace("Usage: ", "")
+        .replace("\n       ", "\n");
+    let mut text = format!(
+        "\n{} {name}\n\n{}.\n\n```text\n{usage}\n```\n",
+        "#".repeat(level),
+        about(command)
+    );
+    let own = || {
+        command
+            .get_arguments()
+            .filter(|arg| !arg.is_hide_set() && !inherited.contains(&arg.get_id().as_str()))
+    };
     let rows: String = own().map(argument_row).collect();
     if !rows.is_empty() {
         text += &format!("\n| argument | meaning |\n|---|---|\n{rows}");
@@ -45,16 +74,22 @@ fn section(command: &Command, level: usize, inherited: &[&str]) -> String {
     // The examples of a subcommand stand in its own section.
     let examples = command.get_after_help().unwrap_or_default().to_string();
     let is_own = |line: &&str| {
-        let rest = line.strip_prefix(name).map(|rest| rest.split_whitespace().next().unwrap_or_default());
+        let rest = line
+            .strip_prefix(name)
+            .map(|rest| rest.split_whitespace().next().unwrap_or_default());
         rest.is_some_and(|word| command.find_subcommand(word).is_none())
     };
     let examples: Vec<&str> = examples.lines().map(str::trim).filter(is_own).collect();
     if !examples.is_empty() {
         text += &format!("\n```sh\n{}\n```\n", examples.join("\n"));
     }
-    let global = own().filter(|arg| arg.is_global_set()).map(|arg| arg.get_id().as_str());
+    let global = own()
+        .filter(|arg| arg.is_global_set())
+        .map(|arg| arg.get_id().as_str());
     let inherited: Vec<&str> = global.chain(inherited.iter().copied()).collect();
-    let below = command.get_subcommands().filter(|below| !below.is_hide_set() && below.get_name() != "help");
+    let below = command
+        .get_subcommands()
+        .filter(|below| !below.is_hide_set() && below.get_name() != "help");
     text.extend(below.map(|below| section(below, level + 1, &inherited)));
     text
 }
@@ -69,12 +104,19 @@ fn commands_page() -> String {
          Sizes take a unit, in powers of 1024: `512M`, `8G`, `1.5T`.\n\n| task | commands |\n|---|---|\n"
     );
     for (group, names) in help::GROUPS {
-        let links: Vec<String> = names.iter().map(|name| format!("[{name}](#pulsar-{name})")).collect();
+        let links: Vec<String> = names
+            .iter()
+            .map(|name| format!("[{name}](#pulsar-{name})"))
+            .collect();
         page += &format!("| {group} | {} |\n", links.join(", "));
     }
     for (group, names) in help::GROUPS {
         page += &format!("\n## {group}\n");
-        page.extend(names.iter().map(|name| section(pulsar.find_subcommand(name).unwrap(), 3, &COMMON)));
+        page.extend(
+            names
+                .iter()
+                .map(|name| section(pulsar.find_subcommand(name).unwrap(), 3, &COMMON)),
+        );
     }
     page += "\n## Other programs\n\n`pulsar install` creates them as links to `pulsar`.\n";
     for mut program in other_programs() {
@@ -93,56 +135,86 @@ fn setting_rows() -> [(&'static str, String, &'static str); 17] {
         (
             "name",
             "required".into(),
-            "The node's name, unique in the cluster. To change it, remove the node and let it join again.",
+            "The node's name, unique in the cluster. To change it, remove the node and let it \
+             join again.",
         ),
         (
             "listen",
             format!("required; port {}", settings::PORT),
-            "The host name or address at which the other nodes reach this one, with an optional `:port` for UDP and TCP.",
+            "The host name or address at which the other nodes reach this one, with an optional \
+             `:port` for UDP and TCP.",
         ),
         (
             "state_dir",
             value(&default.state_dir),
             "The directory for the keys, and for this node's copy of the cluster's configuration.",
         ),
-        ("control", value(&default.control), "The socket on which the daemon listens for commands."),
-        ("cache_mib", value(&default.cache_mib), "Memory for the block cache, in MiB."),
+        (
+            "control",
+            value(&default.control),
+            "The socket on which the daemon listens for commands.",
+        ),
+        (
+            "cache_mib",
+            value(&default.cache_mib),
+            "Memory for the block cache, in MiB.",
+        ),
         (
             "disk_timeout_s",
             value(&default.disk_timeout_s),
-            "Seconds that a disk may take for a call. The cluster then continues without it until it answers. The limit is never off: 0 means 1.",
+            "Seconds that a disk may take for a call. The cluster then continues without it until \
+             it answers. The limit is never off: 0 means 1.",
         ),
-        ("scrub_days", value(&default.scrub_days), "Days between automatic scrubs of this node's disks; 0 for none."),
+        (
+            "scrub_days",
+            value(&default.scrub_days),
+            "Days between automatic scrubs of this node's disks; 0 for none.",
+        ),
         (
             "gc_after_s",
             value(&default.gc_after_s),
-            "Seconds from the last death or start of a node until the collector starts by itself; 0 for never.",
+            "Seconds from the last death or start of a node until the collector starts by itself; \
+             0 for never.",
         ),
         (
             "hold_s",
             value(&default.hold_s),
-            "Seconds that programs wait for the next daemon after a crash, before they lose their open files; 0 for not at all.",
+            "Seconds that programs wait for the next daemon after a crash, before they lose their \
+             open files; 0 for not at all.",
         ),
-        ("locks_per_user", value(&settings::LOCKS_PER_USER), "File locks that each user may hold through one mount; at least 1."),
+        (
+            "locks_per_user",
+            value(&settings::LOCKS_PER_USER),
+            "File locks that each user may hold through one mount; at least 1.",
+        ),
         (
             "http",
-            format!("127.0.0.1, the first free port from {} to {}", ports.start, ports.end - 1),
-            "The host name or address of the status page and the metrics, with an optional `:port`; `\"off\"` for none.",
+            format!(
+                "127.0.0.1, the first free port from {} to {}",
+                ports.start,
+                ports.end - 1
+            ),
+            "The host name or address of the status page and the metrics, with an optional \
+             `:port`; `\"off\"` for none.",
         ),
         (
             "allow",
             "none".into(),
-            "The users as whom this node runs [services](services.md); `\"root\"` includes all. `pulsar allow` writes it, and needs no restart.",
+            "The users as whom this node runs [services](services.md); `\"root\"` includes all. \
+             `pulsar allow` writes it, and needs no restart.",
         ),
         (
             "restart_units",
             "none".into(),
-            "The systemd services that the daemon [kills and starts again](failures.md#restarting-units-automatically) when a loss bars their programs. A `*` in a name stands for any text.",
+            "The systemd services that the daemon [kills and starts \
+             again](failures.md#restarting-units-automatically) when a loss bars their programs. \
+             A `*` in a name stands for any text.",
         ),
         (
             "docker_socket",
             "`\"/run/docker/plugins/pulsar.sock\"`".into(),
-            "The socket of the [plugin for Docker](docker.md). A node with another `control` has `volumes/docker.sock` beside that.",
+            "The socket of the [plugin for Docker](docker.md). A node with another `control` has \
+             `volumes/docker.sock` beside that.",
         ),
         (
             "kubelet_dir",
@@ -152,18 +224,22 @@ fn setting_rows() -> [(&'static str, String, &'static str); 17] {
         (
             "timings",
             "none".into(),
-            "Has no effect, and remains for older files. `pulsar init --timings` sets them for the whole cluster.",
+            "Has no effect, and remains for older files. `pulsar init --timings` sets them for \
+             the whole cluster.",
         ),
         (
             "disk",
             "none".into(),
-            "One section `[[disk]]` for each disk, with the `path` of its device or file. `pulsar disk add` writes it.",
+            "One section `[[disk]]` for each disk, with the `path` of its device or file. `pulsar \
+             disk add` writes it.",
         ),
     ]
 }
 
 fn settings_page() -> String {
-    let rows: String = setting_rows().map(|(key, default, meaning)| format!("| `{key}` | {default} | {meaning} |\n")).concat();
+    let rows: String = setting_rows()
+        .map(|(key, default, meaning)| format!("| `{key}` | {default} | {meaning} |\n"))
+        .concat();
     format!(
         "# Settings\n\n<!-- Generated from the program: {BLESS} -->\n\n\
          Each node has its own file of settings, in TOML. `pulsar init` and `pulsar join` write it.\n\
@@ -179,11 +255,16 @@ fn settings_page() -> String {
 }
 
 fn compare(name: &str, page: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../docs")
+        .join(name);
     if std::env::var_os("PULSAR_BLESS").is_some_and(|value| value == "1") {
         std::fs::write(&path, page).unwrap();
     }
-    assert!(std::fs::read_to_string(path).unwrap() == page, "docs/{name} is stale; run: {BLESS}");
+    assert!(
+        std::fs::read_to_string(path).unwrap() == page,
+        "docs/{name} is stale; run: {BLESS}"
+    );
 }
 
 #[test]

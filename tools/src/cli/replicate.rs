@@ -22,7 +22,8 @@ const TIME_MAX: u64 = 253_402_300_799;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ReplicateCommand {
-    /// Try a directory, and copy a file system there regularly, from this node; or change such an order
+    /// Try a directory, and copy a file system there regularly, from this node; or change such an
+    /// order
     Add {
         #[command(flatten)]
         orders: Orders,
@@ -30,7 +31,8 @@ pub(super) enum ReplicateCommand {
         #[arg(long)]
         adopt: bool,
     },
-    /// Show the state of each copy, and the replicas of this cluster. Exits with 1 if a copy is degraded, late or failing
+    /// Show the state of each copy, and the replicas of this cluster. Exits with 1 if a copy is
+    /// degraded, late or failing
     #[command(visible_alias = "list", alias = "ls")]
     Status {
         /// Name of the file system [default: all]
@@ -44,11 +46,13 @@ pub(super) enum ReplicateCommand {
         fs: Option<String>,
         /// The target [default: all]
         target: Option<Address>,
-        /// Undo the changes that others have made in a target on Pulsar, skip the files that it refuses, or fill a target that has lost its contents
+        /// Undo the changes that others have made in a target on Pulsar, skip the files that it
+        /// refuses, or fill a target that has lost its contents
         #[arg(long, requires = "target")]
         force: bool,
     },
-    /// Compare the copies of a file system with their snapshots, by names, attributes and checksums. Exits with 1 if one differs
+    /// Compare the copies of a file system with their snapshots, by names, attributes and
+    /// checksums. Exits with 1 if one differs
     Verify {
         /// Name of the file system
         fs: String,
@@ -90,7 +94,8 @@ pub(super) enum ReplicateCommand {
 pub(super) struct Orders {
     /// Name of the file system
     fs: String,
-    /// The directory: [USER@]HOST:/PATH, ssh://[USER@]HOST[:PORT]/PATH, or an absolute path on this node
+    /// The directory: [USER@]HOST:/PATH, ssh://[USER@]HOST[:PORT]/PATH, or an absolute path on this
+    /// node
     target: Address,
     /// The interval between two runs, or hourly, daily or weekly [default: 15m, or daily with --at]
     #[arg(long, value_name = "TIME", value_parser = interval)]
@@ -107,7 +112,8 @@ pub(super) struct Orders {
     /// Leave out a path like /scratch, or all names like '*.tmp'. Repeat the option for more
     #[arg(long, value_name = "PATTERN")]
     exclude: Vec<String>,
-    /// Change the copy while the data arrives. That needs less space, but a broken run leaves the copy inconsistent
+    /// Change the copy while the data arrives. That needs less space, but a broken run leaves the
+    /// copy inconsistent
     #[arg(long)]
     in_place: bool,
     /// End --in-place
@@ -137,32 +143,79 @@ fn rate(text: &str) -> Result<u64, String> {
     if ["none", "off"].contains(&&*text.to_ascii_lowercase()) {
         return Ok(0);
     }
-    text.strip_suffix("/s").unwrap_or(text).parse().map(|Size(bytes)| bytes)
+    text.strip_suffix("/s")
+        .unwrap_or(text)
+        .parse()
+        .map(|Size(bytes)| bytes)
 }
 
 impl Orders {
     fn order(self, start: Start) -> Outcome<Order> {
-        let Orders { fs, target, every, at, rate, dir, exclude, in_place, staged: stages, ssh, remote_program: program, reset } =
-            self;
-        let dir = match dir.map(|dir| inner_path(&dir)).transpose()?.map(|dir| String::from_utf8(dir.0.to_vec())) {
+        let Orders {
+            fs,
+            target,
+            every,
+            at,
+            rate,
+            dir,
+            exclude,
+            in_place,
+            staged: stages,
+            ssh,
+            remote_program: program,
+            reset,
+        } = self;
+        let dir = match dir
+            .map(|dir| inner_path(&dir))
+            .transpose()?
+            .map(|dir| String::from_utf8(dir.0.to_vec()))
+        {
             Some(Err(_)) => bail!("--dir must be UTF-8"),
             dir => dir.and_then(Result::ok).map(|dir| format!("/{dir}")),
         };
         let (target, every_s) = (target.to_string(), every.map(|every| every.as_secs()));
-        let options = ReplicaOptions { at, rate, dir, exclude, in_place, program };
+        let options = ReplicaOptions {
+            at,
+            rate,
+            dir,
+            exclude,
+            in_place,
+            program,
+        };
         // An older daemon knows only the first form.
-        Ok(if options == ReplicaOptions::default() && !reset && !stages && start == Start::Plain {
-            Order::Add { fs, target, every_s, ssh }
-        } else {
-            Order::Replicate { fs, wish: Wish { target, every_s, ssh, options, reset, stages, start } }
-        })
+        Ok(
+            if options == ReplicaOptions::default() && !reset && !stages && start == Start::Plain {
+                Order::Add {
+                    fs,
+                    target,
+                    every_s,
+                    ssh,
+                }
+            } else {
+                Order::Replicate {
+                    fs,
+                    wish: Wish {
+                        target,
+                        every_s,
+                        ssh,
+                        options,
+                        reset,
+                        stages,
+                        start,
+                    },
+                }
+            },
+        )
     }
 }
 
 /// The replications of one file system, or of all.
 fn replicas(client: &Client, fs: Option<&str>) -> Outcome<Vec<ReplicaStatus>> {
     let all = expect_answer!(ask(client, Order::Status)?, Answer::Transfer(TransferReport::Replicas(replicas)) => replicas);
-    Ok(all.into_iter().filter(|replica| fs.is_none_or(|fs| replica.fs == fs)).collect())
+    Ok(all
+        .into_iter()
+        .filter(|replica| fs.is_none_or(|fs| replica.fs == fs))
+        .collect())
 }
 
 fn roles(client: &Client, fs: Option<&str>) -> Outcome<Vec<RoleStatus>> {
@@ -170,40 +223,86 @@ fn roles(client: &Client, fs: Option<&str>) -> Outcome<Vec<RoleStatus>> {
         Err(failure) if failure.cause == Some(Cause::UnknownRequest) => Vec::new(),
         answer => expect_answer!(answer?, Answer::Transfer(TransferReport::Roles(roles)) => roles),
     };
-    Ok(all.into_iter().filter(|role| fs.is_none_or(|fs| role.fs == fs)).collect())
+    Ok(all
+        .into_iter()
+        .filter(|role| fs.is_none_or(|fs| role.fs == fs))
+        .collect())
 }
 
-fn describe_options(ReplicaOptions { at, rate, dir, exclude, in_place, program }: &ReplicaOptions) -> Option<String> {
+fn describe_options(
+    ReplicaOptions {
+        at,
+        rate,
+        dir,
+        exclude,
+        in_place,
+        program,
+    }: &ReplicaOptions,
+) -> Option<String> {
     let options = [
         at.as_ref().map(|at| format!("--at '{at}'")),
         rate.map(|rate| format!("--rate {}", human(rate).replace(' ', ""))),
         dir.as_ref().map(|dir| format!("--dir {dir:?}")),
         in_place.then(|| "--in-place".into()),
-        program.as_ref().map(|program| format!("--remote-program {program:?}")),
+        program
+            .as_ref()
+            .map(|program| format!("--remote-program {program:?}")),
     ];
-    let options = options.into_iter().flatten().chain(exclude.iter().map(|pattern| format!("--exclude {pattern:?}")));
+    let options = options.into_iter().flatten().chain(
+        exclude
+            .iter()
+            .map(|pattern| format!("--exclude {pattern:?}")),
+    );
     options.reduce(|all, option| format!("{all} {option}"))
 }
 
 fn line(replica: &ReplicaStatus) -> String {
-    let ReplicaStatus { fs, target, node, health, .. } = replica;
-    let date = |time: u64| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.min(TIME_MAX)));
+    let ReplicaStatus {
+        fs,
+        target,
+        node,
+        health,
+        ..
+    } = replica;
+    let date = |time: u64| {
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.min(TIME_MAX)))
+    };
     let how = match health.state {
         ReplicaState::Whole if !replica.has_gaps => "current ",
         _ if replica.has_gaps || health.lacking().is_some() => "incomplete ",
         _ => "",
     };
-    let age = replica.as_of.map_or_else(|| "no copy yet".into(), |time| format!("{how}as of {}", date(time)));
+    let age = replica.as_of.map_or_else(
+        || "no copy yet".into(),
+        |time| format!("{how}as of {}", date(time)),
+    );
     let next = match replica.next_in_s {
         0 => "a run is due".into(),
         seconds => format!("next in {}", duration(seconds)),
     };
-    let last =
-        replica.last_bytes.zip(replica.last_s).map(|(bytes, seconds)| format!("; last run {} in {seconds} s", human(bytes)));
-    let first = format!("{fs} -> {target}: {}, {age}, {next}{}; node {node}", health.state.name(), last.unwrap_or_default());
-    let failure = replica.failure.as_ref().filter(|_| replica.failure != health.lacking()).map(|why| format!("FAILED: {why}"));
-    let details = [describe_options(&replica.options), health.lacking(), failure];
-    details.into_iter().flatten().fold(first, |all, detail| format!("{all}\n  {detail}"))
+    let last = replica
+        .last_bytes
+        .zip(replica.last_s)
+        .map(|(bytes, seconds)| format!("; last run {} in {seconds} s", human(bytes)));
+    let first = format!(
+        "{fs} -> {target}: {}, {age}, {next}{}; node {node}",
+        health.state.name(),
+        last.unwrap_or_default()
+    );
+    let failure = replica
+        .failure
+        .as_ref()
+        .filter(|_| replica.failure != health.lacking())
+        .map(|why| format!("FAILED: {why}"));
+    let details = [
+        describe_options(&replica.options),
+        health.lacking(),
+        failure,
+    ];
+    details
+        .into_iter()
+        .flatten()
+        .fold(first, |all, detail| format!("{all}\n  {detail}"))
 }
 
 fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
@@ -212,21 +311,42 @@ fn status(client: &Client, fs: Option<&str>, as_json: bool) -> Outcome<u8> {
         bail!("{fs} has no replication, and is no replica; 'pulsar replicate status' lists them");
     }
     if as_json {
-        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "replicas": replicas, "roles": roles }))?;
+        json(
+            &serde_json::json!({ "schema_version": SCHEMA_VERSION, "replicas": replicas, "roles": roles }),
+        )?;
     } else if replicas.is_empty() && roles.is_empty() {
         say!("no file system has a copy at another site; 'pulsar replicate add' orders one");
     } else {
-        roles.iter().for_each(|RoleStatus { fs, role, received_s, .. }| say!("{fs} is {}", describe_role(*role, *received_s)));
-        replicas.iter().for_each(|replica| say!("{}", line(replica)));
+        roles.iter().for_each(
+            |RoleStatus {
+                 fs,
+                 role,
+                 received_s,
+                 ..
+             }| say!("{fs} is {}", describe_role(*role, *received_s)),
+        );
+        replicas
+            .iter()
+            .for_each(|replica| say!("{}", line(replica)));
     }
-    Ok(replicas.iter().any(|replica| !replica.health.state.is_well() || replica.failure.is_some()).into())
+    Ok(replicas
+        .iter()
+        .any(|replica| !replica.health.state.is_well() || replica.failure.is_some())
+        .into())
 }
 
 /// A target that fails does not keep the others from their runs.
-fn for_each(client: &Client, fs: Option<&str>, work: impl Fn(String, String) -> Outcome<u8>) -> Outcome<u8> {
+fn for_each(
+    client: &Client,
+    fs: Option<&str>,
+    work: impl Fn(String, String) -> Outcome<u8>,
+) -> Outcome<u8> {
     let (own, mut code) = (replicas(client, fs)?, 0);
     if own.is_empty() {
-        bail!("{} has no replication; 'pulsar replicate status' lists them", fs.unwrap_or("the cluster"));
+        bail!(
+            "{} has no replication; 'pulsar replicate status' lists them",
+            fs.unwrap_or("the cluster")
+        );
     }
     for ReplicaStatus { fs, target, .. } in own {
         match work(fs, target) {
@@ -255,30 +375,62 @@ fn verify(client: &Client, fs: String, target: String) -> Outcome<u8> {
         1 => say!("{name}: 1 file differs; --repair sends it"),
         count => say!("{name}: {count} files differ; --repair sends them"),
     }
-    super::receive::flaw_lines(&flaws).iter().for_each(|line| say!("  {line}"));
+    super::receive::flaw_lines(&flaws)
+        .iter()
+        .for_each(|line| say!("  {line}"));
     Ok((!flaws.is_whole()).into())
 }
 
 pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
     let client = place.client()?;
     let order = match command {
-        ReplicateCommand::Status { fs, format } => return status(&client, fs.as_deref(), format.json),
-        ReplicateCommand::Run { fs: Some(fs), target: Some(target), force } => {
-            Order::Run { fs, target: target.to_string(), force }
+        ReplicateCommand::Status { fs, format } => {
+            return status(&client, fs.as_deref(), format.json);
         }
+        ReplicateCommand::Run {
+            fs: Some(fs),
+            target: Some(target),
+            force,
+        } => Order::Run {
+            fs,
+            target: target.to_string(),
+            force,
+        },
         ReplicateCommand::Run { fs, .. } => {
-            return for_each(&client, fs.as_deref(), |fs, target| tell(&client, Order::Run { fs, target, force: false }));
+            return for_each(&client, fs.as_deref(), |fs, target| {
+                tell(
+                    &client,
+                    Order::Run {
+                        fs,
+                        target,
+                        force: false,
+                    },
+                )
+            });
         }
         ReplicateCommand::Verify { fs, target, repair } => {
-            let work =
-                |fs, target| if repair { tell(&client, Order::Repair { fs, target }) } else { verify(&client, fs, target) };
-            return target.map_or_else(|| for_each(&client, Some(&fs), work), |target| work(fs.clone(), target.to_string()));
+            let work = |fs, target| {
+                if repair {
+                    tell(&client, Order::Repair { fs, target })
+                } else {
+                    verify(&client, fs, target)
+                }
+            };
+            return target.map_or_else(
+                || for_each(&client, Some(&fs), work),
+                |target| work(fs.clone(), target.to_string()),
+            );
         }
-        ReplicateCommand::Add { orders, adopt } => orders.order(if adopt { Start::Adopt } else { Start::Plain })?,
+        ReplicateCommand::Add { orders, adopt } => {
+            orders.order(if adopt { Start::Adopt } else { Start::Plain })?
+        }
         ReplicateCommand::Reverse { orders, yes } => {
             if !yes && std::io::stdin().is_terminal() {
                 let Orders { fs, target, .. } = &orders;
-                confirm(&format!("This makes {target} a read-only replica of {fs}, so the programs there can no longer write."))?;
+                confirm(&format!(
+                    "This makes {target} a read-only replica of {fs}, so the programs there can \
+                     no longer write."
+                ))?;
             }
             orders.order(Start::Reverse)?
         }
@@ -287,7 +439,10 @@ pub(super) fn run(place: &Place, command: ReplicateCommand) -> Outcome<u8> {
             return Ok(0);
         }
         ReplicateCommand::Demote { fs } => Order::Demote { fs },
-        ReplicateCommand::Remove { fs, target } => Order::Remove { fs, target: target.to_string() },
+        ReplicateCommand::Remove { fs, target } => Order::Remove {
+            fs,
+            target: target.to_string(),
+        },
     };
     tell(&client, order)
 }

@@ -20,10 +20,14 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
         Err(other) => return Err(other.into()),
         Ok(Answer::Error { message }) => {
             let Failure { message, cause, .. } = Client::failure(message);
-            let why =
-                if cause == Some(Cause::UnknownRequest) { "the running version cannot hand over its mounts" } else { &message };
+            let why = if cause == Some(Cause::UnknownRequest) {
+                "the running version cannot hand over its mounts"
+            } else {
+                &message
+            };
             bail!(
-                "{why}\npulsard keeps running. 'pulsar stop' and 'pulsar start' also restart it, but programs then lose their open files"
+                "{why}\npulsard keeps running. 'pulsar stop' and 'pulsar start' also restart it, \
+                 but programs then lose their open files"
             );
         }
         Ok(other) => return Err(unexpected(&other)),
@@ -41,7 +45,9 @@ pub(super) fn run(place: &Place) -> Outcome<u8> {
 fn failed_start(place: &Place) -> Failure {
     match Settings::load(&place.config_file()) {
         Ok(settings) => Failure::new(format!(
-            "the new pulsard has failed to start; 'journalctl -u pulsard' or {} says why\nPrograms wait for at most {} s (hold_s), as after a crash. Correct the cause, and run 'pulsar start'",
+            "the new pulsard has failed to start; 'journalctl -u pulsard' or {} says \
+             why\nPrograms wait for at most {} s (hold_s), as after a crash. Correct the cause, \
+             and run 'pulsar start'",
             log_file(&settings).display(),
             settings.hold_s
         )),

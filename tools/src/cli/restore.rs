@@ -1,6 +1,7 @@
 //! `pulsar snapshot diff` and `pulsar snapshot restore`.
 //!
-//! The daemon does the work of a restore. This command finds its scope, asks for consent, and keeps a receiver out meanwhile.
+//! The daemon does the work of a restore. This command finds its scope, asks for consent, and keeps
+//! a receiver out meanwhile.
 
 use super::cluster::CHANGE;
 use super::leave::confirm;
@@ -22,7 +23,9 @@ use node::report::answer::Answer;
 use node::report::names::show_path;
 use node::report::size::human;
 use node::report::status::{SCHEMA_VERSION, ServiceState, ServiceStatus};
-use node::report::transfer::{DifferenceLine, FlawedFile, RestoreReport, SnapshotId, TransferReport};
+use node::report::transfer::{
+    DifferenceLine, FlawedFile, RestoreReport, SnapshotId, TransferReport,
+};
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::os::fd::OwnedFd;
@@ -42,7 +45,8 @@ pub(super) struct DiffArgs {
     from: Option<String>,
     /// The second snapshot [default: the present]
     to: Option<String>,
-    /// Compare only this directory, as a path below the mount point or from the root of the file system
+    /// Compare only this directory, as a path below the mount point or from the root of the file
+    /// system
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
     /// Print JSON
@@ -56,12 +60,14 @@ pub(super) struct RestoreArgs {
     fs: String,
     /// The snapshot to return to
     snapshot: Option<PathBuf>,
-    /// A file or directory, as a path below the mount point or from the root of the file system [default: all]
+    /// A file or directory, as a path below the mount point or from the root of the file system
+    /// [default: all]
     path: Option<PathBuf>,
     /// Only show what would change
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Take no snapshot of the present first. The restore then needs less space, and cannot be undone
+    /// Take no snapshot of the present first. The restore then needs less space, and cannot be
+    /// undone
     #[arg(long)]
     no_save: bool,
     /// Do not ask, and restore even while services or containers use the files
@@ -84,29 +90,66 @@ pub(super) struct Site {
 
 /// The mounts of a daemon that this process sees.
 pub(super) fn mounts_of(client: &Client) -> Outcome<Vec<Mounted>> {
-    let status = expect_answer!(client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
-    status.mounts.iter().filter_map(|mount| mounted_at(Path::new(&mount.dir)).transpose()).collect()
+    let status =
+        expect_answer!(client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
+    status
+        .mounts
+        .iter()
+        .filter_map(|mount| mounted_at(Path::new(&mount.dir)).transpose())
+        .collect()
 }
 
 fn device(dir: &Path) -> Outcome<Device> {
-    Ok(Device::of(dir.metadata().context(|| format!("cannot open {}", dir.display()))?.dev()))
+    Ok(Device::of(
+        dir.metadata()
+            .context(|| format!("cannot open {}", dir.display()))?
+            .dev(),
+    ))
 }
 
 impl Site {
     /// Finds a directory, if it lies on Pulsar.
     pub(super) fn of(place: &Place, dir: &Path) -> Outcome<Option<Site>> {
-        let (device, dir) = (device(dir)?, dir.canonicalize().context(|| format!("cannot open {}", dir.display()))?);
-        let above = mounted()?.into_iter().filter(|mount| mount.device == device && dir.starts_with(&mount.dir));
-        let Some(mount) = above.max_by_key(|mount| mount.dir.components().count()) else { return Ok(None) };
-        // The mount may be a bind mount of a subdirectory. The daemon's own one shows the root.
-        let (client, full) = (place.client()?, mount.root.join(dir.strip_prefix(&mount.dir).unwrap_or(&dir)));
-        let whole = mounts_of(&client)?.into_iter().find(|whole| whole.device == device);
-        let Some((inside, fs)) = whole.and_then(|whole| Some((full.strip_prefix(&whole.root).ok()?, whole.name().to_owned())))
-        else {
-            let mount = mount.dir.display();
-            bail!("another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG");
+        let (device, dir) = (
+            device(dir)?,
+            dir.canonicalize()
+                .context(|| format!("cannot open {}", dir.display()))?,
+        );
+        let above = mounted()?
+            .into_iter()
+            .filter(|mount| mount.device == device && dir.starts_with(&mount.dir));
+        let Some(mount) = above.max_by_key(|mount| mount.dir.components().count()) else {
+            return Ok(None);
         };
-        Ok(Some(Site { client, fs, scope: Scope { dir: inner_path(inside)?, only: None } }))
+        // The mount may be a bind mount of a subdirectory. The daemon's own one shows the root.
+        let (client, full) = (
+            place.client()?,
+            mount
+                .root
+                .join(dir.strip_prefix(&mount.dir).unwrap_or(&dir)),
+        );
+        let whole = mounts_of(&client)?
+            .into_iter()
+            .find(|whole| whole.device == device);
+        let Some((inside, fs)) = whole.and_then(|whole| {
+            Some((
+                full.strip_prefix(&whole.root).ok()?,
+                whole.name().to_owned(),
+            ))
+        }) else {
+            let mount = mount.dir.display();
+            bail!(
+                "another daemon serves {mount}; name its settings with --config or PULSAR_CONFIG"
+            );
+        };
+        Ok(Some(Site {
+            client,
+            fs,
+            scope: Scope {
+                dir: inner_path(inside)?,
+                only: None,
+            },
+        }))
     }
 
     /// Whether it is the whole file system.
@@ -122,37 +165,83 @@ impl Site {
     /// Makes the changes through a mount durable. Many kernels do not pass `syncfs` on.
     pub(super) fn sync(&self, root: &OwnedFd) -> std::io::Result<()> {
         rustix::fs::syncfs(root)?;
-        self.client.call(Request::FlushIfPossible, FLUSH_TIME_MAX).map(drop).map_err(std::io::Error::other)
+        self.client
+            .call(Request::FlushIfPossible, FLUSH_TIME_MAX)
+            .map(drop)
+            .map_err(std::io::Error::other)
     }
 
     /// The snapshots from which a stream can start, newest first.
     pub(super) fn bases(&self) -> Outcome<Vec<SnapshotId>> {
-        let answer = ask(&self.client, Order::Bases { fs: self.fs.clone(), dir: self.scope.dir.clone() })?;
+        let answer = ask(
+            &self.client,
+            Order::Bases {
+                fs: self.fs.clone(),
+                dir: self.scope.dir.clone(),
+            },
+        )?;
         expect_answer!(answer, Answer::Transfer(TransferReport::Bases(bases)) => Ok(bases))
     }
 
     /// Compares two snapshots. `None` stands for the present.
-    pub(super) fn diff(&self, sides: (Option<String>, Option<String>)) -> Outcome<Vec<DifferenceLine>> {
-        let answer = ask(&self.client, Order::Diff { fs: self.fs.clone(), sides, scope: self.scope.clone() })?;
+    pub(super) fn diff(
+        &self,
+        sides: (Option<String>, Option<String>),
+    ) -> Outcome<Vec<DifferenceLine>> {
+        let answer = ask(
+            &self.client,
+            Order::Diff {
+                fs: self.fs.clone(),
+                sides,
+                scope: self.scope.clone(),
+            },
+        )?;
         expect_answer!(answer, Answer::Transfer(TransferReport::Differences(lines)) => Ok(lines))
     }
 
     /// Takes the snapshot of a stream that has arrived, and returns its name.
     pub(super) fn keep(&self, subject: &Subject) -> Outcome<String> {
-        ask_text(&self.client, Order::Received { fs: self.fs.clone(), dir: self.scope.dir.clone(), subject: subject.clone() })
+        ask_text(
+            &self.client,
+            Order::Received {
+                fs: self.fs.clone(),
+                dir: self.scope.dir.clone(),
+                subject: subject.clone(),
+            },
+        )
     }
 
-    fn order_restore(&self, snapshot: &str, saves: bool, only_plans: bool) -> Outcome<RestoreReport> {
-        let order = RestoreOrder { snapshot: snapshot.into(), scope: self.scope.clone(), saves, only_plans };
-        let answer = ask(&self.client, Order::Restore { fs: self.fs.clone(), order })?;
+    fn order_restore(
+        &self,
+        snapshot: &str,
+        saves: bool,
+        only_plans: bool,
+    ) -> Outcome<RestoreReport> {
+        let order = RestoreOrder {
+            snapshot: snapshot.into(),
+            scope: self.scope.clone(),
+            saves,
+            only_plans,
+        };
+        let answer = ask(
+            &self.client,
+            Order::Restore {
+                fs: self.fs.clone(),
+                order,
+            },
+        )?;
         expect_answer!(answer, Answer::Transfer(TransferReport::Restored(report)) => Ok(report))
     }
 
-    /// Returns all files to a snapshot. Returns the name of the snapshot that keeps the present, if it `saves` that.
+    /// Returns all files to a snapshot. Returns the name of the snapshot that keeps the present, if
+    /// it `saves` that.
     pub(super) fn restore(&self, snapshot: &str, saves: bool) -> Outcome<String> {
         let report = self.order_restore(snapshot, saves, false)?;
         match report.failures.first() {
-            Some(FlawedFile { path, reason }) => bail!("{} files cannot return to {snapshot}; {path}: {reason}", report.failed),
+            Some(FlawedFile { path, reason }) => bail!(
+                "{} files cannot return to {snapshot}; {path}: {reason}",
+                report.failed
+            ),
             None => Ok(report.saved.unwrap_or_default()),
         }
     }
@@ -161,38 +250,72 @@ impl Site {
     fn confirm_whole(&self, snapshot: &str, saves: bool) -> Outcome<()> {
         let status = expect_answer!(self.client.call(Request::Status, CHANGE)?, Answer::Status(status) => status);
         let runs_here = |service: &&ServiceStatus| {
-            service.fs.iter().chain(&service.more_fs).any(|fs| *fs == self.fs)
+            service
+                .fs
+                .iter()
+                .chain(&service.more_fs)
+                .any(|fs| *fs == self.fs)
                 && !matches!(service.state, ServiceState::Stopped | ServiceState::Done)
         };
-        let (fs, services) = (&self.fs, Vec::from_iter(status.services.iter().filter(runs_here).map(|service| &*service.name)));
+        let (fs, services) = (
+            &self.fs,
+            Vec::from_iter(
+                status
+                    .services
+                    .iter()
+                    .filter(runs_here)
+                    .map(|service| &*service.name),
+            ),
+        );
         if !services.is_empty() {
             bail!(
-                "the restore of all of {fs} would change the files of running services: {}. \
-                 Name a path, stop them with 'pulsar ha stop', or add --yes",
+                "the restore of all of {fs} would change the files of running services: {}. Name \
+                 a path, stop them with 'pulsar ha stop', or add --yes",
                 services.join(", ")
             );
         }
         if !std::io::stdin().is_terminal() {
             return Ok(());
         }
-        let RestoreReport { added, modified, removed, .. } = self.order_restore(snapshot, saves, true)?;
-        let present = if saves { "A snapshot keeps the present" } else { "The present is lost" };
+        let RestoreReport {
+            added,
+            modified,
+            removed,
+            ..
+        } = self.order_restore(snapshot, saves, true)?;
+        let present = if saves {
+            "A snapshot keeps the present"
+        } else {
+            "The present is lost"
+        };
         confirm(&format!(
-            "This returns ALL of {fs} to {snapshot}: {added} files come back, {modified} change, and {removed} newer ones go. {present}."
+            "This returns ALL of {fs} to {snapshot}: {added} files come back, {modified} change, \
+             and {removed} newer ones go. {present}."
         ))
     }
 }
 
 /// Says what a target has refused.
-pub(super) fn warn_of(Omissions { owners, attributes, skipped }: Omissions) {
+pub(super) fn warn_of(
+    Omissions {
+        owners,
+        attributes,
+        skipped,
+    }: Omissions,
+) {
     if let Some((count, first)) = skipped {
         eprintln!("warning: the target has refused {count} changes; the first: {first}");
     }
     if owners > 0 {
-        eprintln!("warning: {owners} of these files lack their owner, group or set-id bits; only root can set those");
+        eprintln!(
+            "warning: {owners} of these files lack their owner, group or set-id bits; only root \
+             can set those"
+        );
     }
     if attributes > 0 {
-        eprintln!("warning: {attributes} files lack extended attributes or flags that the target refuses");
+        eprintln!(
+            "warning: {attributes} files lack extended attributes or flags that the target refuses"
+        );
     }
 }
 
@@ -205,33 +328,77 @@ fn print(differences: &[DifferenceLine], as_json: bool) -> Outcome<u8> {
     Ok(0)
 }
 
-pub(super) fn diff(place: &Place, DiffArgs { fs, from, to, dir, json }: DiffArgs) -> Outcome<u8> {
+pub(super) fn diff(
+    place: &Place,
+    DiffArgs {
+        fs,
+        from,
+        to,
+        dir,
+        json,
+    }: DiffArgs,
+) -> Outcome<u8> {
     let (fs, from, to) = snapshot_names::sides(&fs, from, to)?;
     let (client, dir) = (place.client()?, dir.unwrap_or_default());
-    let mounts = if dir.is_absolute() { mounts_of(&client)? } else { Vec::new() };
-    let inside = mounts.iter().filter(|mount| mount.name() == fs).find_map(|mount| dir.strip_prefix(&mount.dir).ok());
-    let site = Site { client, fs, scope: Scope { dir: inner_path(inside.unwrap_or(&dir))?, only: None } };
+    let mounts = if dir.is_absolute() {
+        mounts_of(&client)?
+    } else {
+        Vec::new()
+    };
+    let inside = mounts
+        .iter()
+        .filter(|mount| mount.name() == fs)
+        .find_map(|mount| dir.strip_prefix(&mount.dir).ok());
+    let site = Site {
+        client,
+        fs,
+        scope: Scope {
+            dir: inner_path(inside.unwrap_or(&dir))?,
+            only: None,
+        },
+    };
     print(&site.diff((Some(from), to))?, json)
 }
 
 fn print_result(what: &str, snapshot: &str, report: &RestoreReport) {
-    let RestoreReport { saved, failed, failures, above_limits, .. } = report;
-    failures.iter().for_each(|FlawedFile { path, reason }| eprintln!("cannot restore {path}: {reason}"));
+    let RestoreReport {
+        saved,
+        failed,
+        failures,
+        above_limits,
+        ..
+    } = report;
+    failures
+        .iter()
+        .for_each(|FlawedFile { path, reason }| eprintln!("cannot restore {path}: {reason}"));
     for account in above_limits {
         let (name, used) = (super::quota::name_of(account), human(account.used_bytes));
-        eprintln!("warning: {name} is above its quota now, with {used} in {} files; 'pulsar quota set' raises it", account.files);
+        eprintln!(
+            "warning: {name} is above its quota now, with {used} in {} files; 'pulsar quota set' \
+             raises it",
+            account.files
+        );
     }
-    let kept = saved.as_ref().map(|saved| format!("; the snapshot {saved} keeps the state before")).unwrap_or_default();
+    let kept = saved
+        .as_ref()
+        .map(|saved| format!("; the snapshot {saved} keeps the state before"))
+        .unwrap_or_default();
     match failed {
         0 => say!("{what} is as in {snapshot} again{kept}"),
-        _ => eprintln!("pulsar: {what} is as in {snapshot}, except for {failed} names; remove the cause, and run it again{kept}"),
+        _ => eprintln!(
+            "pulsar: {what} is as in {snapshot}, except for {failed} names; remove the cause, and \
+             run it again{kept}"
+        ),
     }
 }
 
-/// A restore would move a removed volume back out of the trash, and not notice the files that the removal deletes meanwhile.
+/// A restore would move a removed volume back out of the trash, and not notice the files that the
+/// removal deletes meanwhile.
 fn finish_removals(place: &Place, fs: &str) {
     if let Ok(volumes) = super::volume::open(place)
-        && volumes.filesystems().is_ok_and(|all| all.iter().any(|own| own == fs))
+        && volumes
+            .filesystems()
+            .is_ok_and(|all| all.iter().any(|own| own == fs))
         && let Err(error) = volumes.tidy(fs)
     {
         eprintln!("warning: {error}");
@@ -239,38 +406,87 @@ fn finish_removals(place: &Place, fs: &str) {
 }
 
 /// Restores a directory below a mount, without a question.
-pub(super) fn directory(place: &Place, fs: &str, snapshot: &str, dir: &Path, no_save: bool) -> Outcome<u8> {
+pub(super) fn directory(
+    place: &Place,
+    fs: &str,
+    snapshot: &str,
+    dir: &Path,
+    no_save: bool,
+) -> Outcome<u8> {
     let (fs, snapshot, path) = (fs.into(), Some(snapshot.into()), Some(dir.into()));
-    restore(place, RestoreArgs { fs, snapshot, path, dry_run: false, no_save, yes: true, _past_later: false, json: false })
+    restore(
+        place,
+        RestoreArgs {
+            fs,
+            snapshot,
+            path,
+            dry_run: false,
+            no_save,
+            yes: true,
+            _past_later: false,
+            json: false,
+        },
+    )
 }
 
 pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
-    let RestoreArgs { fs, snapshot, path, dry_run, no_save, yes, json: as_json, .. } = args;
+    let RestoreArgs {
+        fs,
+        snapshot,
+        path,
+        dry_run,
+        no_save,
+        yes,
+        json: as_json,
+        ..
+    } = args;
     let (fs, snapshot, path) = snapshot_names::with_path(&fs, snapshot, path)?;
     let (client, path) = (place.client()?, path.unwrap_or_else(|| "/".into()));
-    let mounts = Vec::from_iter(mounts_of(&client)?.into_iter().filter(|mount| mount.name() == fs));
+    let mounts = Vec::from_iter(
+        mounts_of(&client)?
+            .into_iter()
+            .filter(|mount| mount.name() == fs),
+    );
     let dirs = Vec::from_iter(mounts.iter().map(|mount| mount.dir.as_path()));
     let locate = |path| {
         let path = inner_paths::live(path, &snapshot);
-        let located = ask(&client, Order::Locate { fs: fs.clone(), snapshot: snapshot.clone(), path: path.clone() })?;
+        let located = ask(
+            &client,
+            Order::Locate {
+                fs: fs.clone(),
+                snapshot: snapshot.clone(),
+                path: path.clone(),
+            },
+        )?;
         expect_answer!(located, Answer::Transfer(TransferReport::Scope(scope)) => Outcome::Ok((path, scope)))
     };
     let linked = || inner_paths::through_link(&dirs, &path);
-    let (path, scope) = locate(inner_paths::within(&dirs, &path)?).or_else(|why| linked().map_or(Err(why), locate))?;
+    let (path, scope) = locate(inner_paths::within(&dirs, &path)?)
+        .or_else(|why| linked().map_or(Err(why), locate))?;
     let site = Site { client, fs, scope };
     if dry_run {
         return print(&site.diff((None, Some(snapshot)))?, as_json);
     }
-    let (inner, path, is_replica) =
-        (Path::new(OsStr::from_bytes(&path.0)), show_path(&path.0), super::role::is_replica(&site.client, &site.fs)?);
+    let (inner, path, is_replica) = (
+        Path::new(OsStr::from_bytes(&path.0)),
+        show_path(&path.0),
+        super::role::is_replica(&site.client, &site.fs)?,
+    );
     if is_replica && !site.is_root() {
-        bail!("{} is a replica, so only a restore of all files can change it; copy the files out of .snapshots", site.fs);
+        bail!(
+            "{} is a replica, so only a restore of all files can change it; copy the files out of \
+             .snapshots",
+            site.fs
+        );
     }
     super::volume::require_no_tenant(place, &site.fs, &path, yes)?;
     if site.is_root() && !yes {
         site.confirm_whole(&snapshot, !no_save)?;
     } else if no_save && !yes && std::io::stdin().is_terminal() {
-        confirm(&format!("No snapshot keeps the present of {path}, so all its changes since {snapshot} are lost."))?;
+        confirm(&format!(
+            "No snapshot keeps the present of {path}, so all its changes since {snapshot} are \
+             lost."
+        ))?;
     }
     let _announcement = super::volume::announce_restore(place, &site.fs, inner);
     // A tenant may have come since the first look.
@@ -280,16 +496,27 @@ pub(super) fn restore(place: &Place, args: RestoreArgs) -> Outcome<u8> {
     if is_replica {
         // A restore that lacks space must not end the replication.
         site.order_restore(&snapshot, !no_save, true)?;
-        super::role::promote_as_it_is(&site.client, &site.fs)?.into_iter().for_each(|text| eprintln!("{text}"));
-        dir.iter().try_for_each(|dir| super::role::until_unlocked(dir))?;
+        super::role::promote_as_it_is(&site.client, &site.fs)?
+            .into_iter()
+            .for_each(|text| eprintln!("{text}"));
+        dir.iter()
+            .try_for_each(|dir| super::role::until_unlocked(dir))?;
     }
-    dir.iter().filter(|_| site.scope.only.is_none()).try_for_each(|dir| super::receive::forget_partial(place, dir))?;
+    dir.iter()
+        .filter(|_| site.scope.only.is_none())
+        .try_for_each(|dir| super::receive::forget_partial(place, dir))?;
     if site.is_root() || path == "/volumes" {
         finish_removals(place, &site.fs);
     }
     let report = site.order_restore(&snapshot, !no_save, false)?;
     if as_json {
-        let RestoreReport { saved, failed, failures, above_limits, .. } = &report;
+        let RestoreReport {
+            saved,
+            failed,
+            failures,
+            above_limits,
+            ..
+        } = &report;
         json(&serde_json::json!({
             "schema_version": SCHEMA_VERSION, "path": path, "snapshot": snapshot, "saved": saved,
             "failed": failed, "failures": failures, "above_limits": above_limits,

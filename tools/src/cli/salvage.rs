@@ -13,5 +13,9 @@ pub(super) fn run(what: &What) -> Outcome<u8> {
     let shown = bar.clone();
     let complete = salvage(what, &move |done, total| shown.show("copying", done, total));
     bar.clear();
-    Ok(if complete? { exit::CLEAN } else { exit::UNCORRECTED })
+    Ok(if complete? {
+        exit::CLEAN
+    } else {
+        exit::UNCORRECTED
+    })
 }

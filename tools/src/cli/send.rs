@@ -33,35 +33,57 @@ pub(super) struct SendArgs {
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
     /// Continue a stream at the position that 'pulsar receive --state' prints
-    #[arg(long, value_name = "POSITION", default_value_t = 0, hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "POSITION",
+        default_value_t = 0,
+        hide_default_value = true
+    )]
     resume: u64,
-    /// Leave out a path like /scratch, or each name like '*.tmp'. It can be repeated, and needs version 2
+    /// Leave out a path like /scratch, or each name like '*.tmp'. It can be repeated, and needs
+    /// version 2
     #[arg(long, value_name = "PATTERN")]
     exclude: Vec<String>,
-    /// The version of the stream. Each receiver reads 1. With 2, it also notices changed files [default: 1, or 2 with --exclude]
+    /// The version of the stream. Each receiver reads 1. With 2, it also notices changed files
+    /// [default: 1, or 2 with --exclude]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(1..=2))]
     format: Option<u32>,
 }
 
 fn source(text: &str) -> Result<(String, String), &'static str> {
-    let parts = text.split_once('@').filter(|(fs, snapshot)| !fs.is_empty() && !snapshot.is_empty());
-    parts.map(|(fs, snapshot)| (fs.into(), snapshot.into())).ok_or("write FS@SNAPSHOT, as in data@monday")
+    let parts = text
+        .split_once('@')
+        .filter(|(fs, snapshot)| !fs.is_empty() && !snapshot.is_empty());
+    parts
+        .map(|(fs, snapshot)| (fs.into(), snapshot.into()))
+        .ok_or("write FS@SNAPSHOT, as in data@monday")
 }
 
 /// A path from the root of a file system.
 pub(super) fn inner_path(path: &std::path::Path) -> Outcome<Path> {
-    path.components().try_fold(Path::default(), |above, step| match step {
-        Component::Normal(name) => Ok(above.join(name.as_bytes())),
-        Component::RootDir | Component::CurDir => Ok(above),
-        _ => Err(Failure::new(format!("write {} without '..'", path.display())).code(EXIT_USAGE)),
-    })
+    path.components()
+        .try_fold(Path::default(), |above, step| match step {
+            Component::Normal(name) => Ok(above.join(name.as_bytes())),
+            Component::RootDir | Component::CurDir => Ok(above),
+            _ => {
+                Err(Failure::new(format!("write {} without '..'", path.display())).code(EXIT_USAGE))
+            }
+        })
 }
 
 pub(super) fn call(client: &Client, order: Order, fd: Option<OwnedFd>) -> Outcome<Answer> {
-    Bar::call(client, Request::Transfer(order), fd, SILENCE, |bar, answer| match answer {
-        Answer::Progress { text, done, total } if !text.is_empty() => bar.show(&text, done, total.max(1)),
-        _ => {}
-    })
+    Bar::call(
+        client,
+        Request::Transfer(order),
+        fd,
+        SILENCE,
+        |bar, answer| match answer {
+            Answer::Progress { text, done, total } if !text.is_empty() => {
+                bar.show(&text, done, total.max(1))
+            }
+            _ => {}
+        },
+    )
 }
 
 /// Gives an order, and shows its progress.
@@ -74,8 +96,13 @@ pub(super) fn ask_text(client: &Client, order: Order) -> Outcome<String> {
     expect_answer!(ask(client, order)?, Answer::Done { text } => Ok(text))
 }
 
-/// Orders a stream, and lets `read` take it. If the daemon fails, its reason counts, because the reader sees only a cut.
-pub(super) fn with_stream<T>(client: &Client, order: Order, read: impl FnOnce(&UnixStream) -> Outcome<T>) -> Outcome<T> {
+/// Orders a stream, and lets `read` take it. If the daemon fails, its reason counts, because the
+/// reader sees only a cut.
+pub(super) fn with_stream<T>(
+    client: &Client,
+    order: Order,
+    read: impl FnOnce(&UnixStream) -> Outcome<T>,
+) -> Outcome<T> {
     let (own, theirs) = UnixStream::pair().context(|| "cannot create a socket".into())?;
     std::thread::scope(|scope| {
         let sender = scope.spawn(|| {
@@ -86,8 +113,13 @@ pub(super) fn with_stream<T>(client: &Client, order: Order, read: impl FnOnce(&U
         });
         let read = read(&own);
         let _ = own.shutdown(Shutdown::Both);
-        match sender.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-            Err(failure) if read.is_ok() || failure.cause != Some(Cause::ReaderGone) => Err(failure),
+        match sender
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        {
+            Err(failure) if read.is_ok() || failure.cause != Some(Cause::ReaderGone) => {
+                Err(failure)
+            }
             _ => read,
         }
     })
@@ -95,23 +127,53 @@ pub(super) fn with_stream<T>(client: &Client, order: Order, read: impl FnOnce(&U
 
 pub(super) fn run(place: &Place, args: SendArgs) -> Outcome<u8> {
     if std::io::stdout().is_terminal() {
-        let text = "a stream is not for a terminal; pipe it into 'pulsar receive DIR', or redirect it to a file";
+        let text = "a stream is not for a terminal; pipe it into 'pulsar receive DIR', or \
+                    redirect it to a file";
         return Err(Failure::new(text).code(EXIT_USAGE));
     }
-    let SendArgs { source: (fs, to), from, dir, resume: position, exclude, format } = args;
-    let from = from.map(|from| snapshot_names::within(&fs, &from)).transpose()?;
-    let scope = dir.map(|dir| inner_path(&dir)).transpose()?.map(|dir| Scope { dir, only: None });
+    let SendArgs {
+        source: (fs, to),
+        from,
+        dir,
+        resume: position,
+        exclude,
+        format,
+    } = args;
+    let from = from
+        .map(|from| snapshot_names::within(&fs, &from))
+        .transpose()?;
+    let scope = dir
+        .map(|dir| inner_path(&dir))
+        .transpose()?
+        .map(|dir| Scope { dir, only: None });
     let usage = |text: String| Failure::new(text).code(EXIT_USAGE);
     let order = match (format, exclude.is_empty()) {
-        (None | Some(1), true) => Order::Send { fs, from, to, scope, position },
+        (None | Some(1), true) => Order::Send {
+            fs,
+            from,
+            to,
+            scope,
+            position,
+        },
         (Some(1), false) => return Err(usage("--exclude needs --format 2".into())),
-        _ => Order::SendSteps { fs, sides: (from, to), scope, exclude: Exclusions::new(&exclude).map_err(usage)?, position },
+        _ => Order::SendSteps {
+            fs,
+            sides: (from, to),
+            scope,
+            exclude: Exclusions::new(&exclude).map_err(usage)?,
+            position,
+        },
     };
     with_stream(&place.client()?, order, |stream| {
         // The standard output of Rust would split the stream at its newlines.
-        let output = std::io::stdout().as_fd().try_clone_to_owned().map(std::fs::File::from);
+        let output = std::io::stdout()
+            .as_fd()
+            .try_clone_to_owned()
+            .map(std::fs::File::from);
         let mut input = std::io::BufReader::with_capacity(256 << 10, stream);
-        output.and_then(|mut output| std::io::copy(&mut input, &mut output)).context(|| "cannot write the stream".into())
+        output
+            .and_then(|mut output| std::io::copy(&mut input, &mut output))
+            .context(|| "cannot write the stream".into())
     })?;
     Ok(0)
 }

@@ -86,8 +86,17 @@ pub(super) struct HoldArgs {
 impl HoldArgs {
     /// The file system, the snapshots and the tag. ZFS takes `TAG FS@NAME`.
     fn read(self) -> Outcome<(String, Vec<String>, String)> {
-        let HoldArgs { which: Which { fs: mut first, mut names }, mut tag } = self;
-        let is_of_other = |name: &String| name.split_once('@').is_some_and(|(fs, _)| !fs.is_empty() && fs != first);
+        let HoldArgs {
+            which: Which {
+                fs: mut first,
+                mut names,
+            },
+            mut tag,
+        } = self;
+        let is_of_other = |name: &String| {
+            name.split_once('@')
+                .is_some_and(|(fs, _)| !fs.is_empty() && fs != first)
+        };
         if tag.is_none() && !first.contains('@') && names.first().is_some_and(is_of_other) {
             tag = Some(std::mem::replace(&mut first, names.remove(0)));
         }
@@ -122,8 +131,16 @@ pub(super) fn run(place: &Place, command: SnapshotCommand) -> Outcome<u8> {
             let (fs, names, tag) = args.read()?;
             carry_out(place, fs, SnapshotOrder::Release { names, tag })?;
         }
-        SnapshotCommand::List { fs: Some(fs), no_space, json } => list_one(place, &fs, !no_space, json)?,
-        SnapshotCommand::List { fs: None, no_space, json } => list_all(place, !no_space, json)?,
+        SnapshotCommand::List {
+            fs: Some(fs),
+            no_space,
+            json,
+        } => list_one(place, &fs, !no_space, json)?,
+        SnapshotCommand::List {
+            fs: None,
+            no_space,
+            json,
+        } => list_all(place, !no_space, json)?,
         SnapshotCommand::Schedule(args) => schedule::run(place, args)?,
         SnapshotCommand::Diff(args) => return restore::diff(place, args),
         SnapshotCommand::Restore(args) => return restore::restore(place, args),
@@ -151,7 +168,12 @@ fn list_one(place: &Place, which: &str, with_space: bool, as_json: bool) -> Outc
     if as_json {
         return json(&list);
     }
-    show_rows(list.snapshots.iter().map(|snapshot| row(snapshot.name.clone(), snapshot)).collect());
+    show_rows(
+        list.snapshots
+            .iter()
+            .map(|snapshot| row(snapshot.name.clone(), snapshot))
+            .collect(),
+    );
     notes(&list).for_each(|note| say!("{note}"));
     Ok(())
 }
@@ -172,12 +194,19 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
             fields["fs"] = fs.as_str().into();
             fields
         });
-        json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "filesystems": Vec::from_iter(named) }))?;
+        json(
+            &serde_json::json!({ "schema_version": SCHEMA_VERSION, "filesystems": Vec::from_iter(named) }),
+        )?;
     } else if failures.is_empty() || !lists.is_empty() {
-        let rows =
-            lists.iter().flat_map(|(fs, list)| list.snapshots.iter().map(move |own| row(format!("{fs}@{}", own.name), own)));
+        let rows = lists.iter().flat_map(|(fs, list)| {
+            list.snapshots
+                .iter()
+                .map(move |own| row(format!("{fs}@{}", own.name), own))
+        });
         show_rows(rows.collect());
-        lists.iter().for_each(|(fs, list)| notes(list).for_each(|note| say!("{fs}: {note}")));
+        lists
+            .iter()
+            .for_each(|(fs, list)| notes(list).for_each(|note| say!("{fs}: {note}")));
     }
     if !failures.is_empty() {
         bail!("{}", failures.join("; "));
@@ -187,37 +216,74 @@ fn list_all(place: &Place, with_space: bool, as_json: bool) -> Outcome<()> {
 
 /// A time as `2026-12-25 22:00`.
 fn date(seconds: u64) -> String {
-    name_at(seconds).chars().take(16).collect::<String>().replace('T', " ").replace('.', ":")
+    name_at(seconds)
+        .chars()
+        .take(16)
+        .collect::<String>()
+        .replace('T', " ")
+        .replace('.', ":")
 }
 
 fn row(name: String, snapshot: &SnapshotStatus) -> Vec<String> {
-    let SnapshotStatus { taken, frees_bytes, held_by, holds, used_by, .. } = snapshot;
+    let SnapshotStatus {
+        taken,
+        frees_bytes,
+        held_by,
+        holds,
+        used_by,
+        ..
+    } = snapshot;
     let expires = match snapshot.expires {
         Some(time) => date(time),
         None if snapshot.is_scheduled => "by schedule".into(),
         None if snapshot.is_common => "not while common".into(),
         None => "never".into(),
     };
-    let (tags, target) = (holds.iter().map(|tag| format!("hold {tag}")), held_by.iter().map(|to| format!("replicate to {to}")));
+    let (tags, target) = (
+        holds.iter().map(|tag| format!("hold {tag}")),
+        held_by.iter().map(|to| format!("replicate to {to}")),
+    );
     let holders = Vec::from_iter(tags.chain(target).chain(used_by.iter().cloned())).join(", ");
     let age = format!("{} ago", duration(unix_seconds().saturating_sub(*taken)));
-    vec![name, date(*taken), age, frees_bytes.map_or_else(|| "-".into(), human), expires, holders]
+    vec![
+        name,
+        date(*taken),
+        age,
+        frees_bytes.map_or_else(|| "-".into(), human),
+        expires,
+        holders,
+    ]
 }
 
 fn show_rows(rows: Vec<Vec<String>>) {
     if rows.is_empty() {
         say!("no snapshots");
     } else {
-        table(&["NAME", "TAKEN (UTC)", "AGE", "DELETING FREES", "EXPIRES", "HELD BY"], rows);
+        table(
+            &[
+                "NAME",
+                "TAKEN (UTC)",
+                "AGE",
+                "DELETING FREES",
+                "EXPIRES",
+                "HELD BY",
+            ],
+            rows,
+        );
     }
 }
 
 /// The lines below the table.
 fn notes(list: &SnapshotList) -> impl Iterator<Item = String> {
-    let held = list.held_bytes.filter(|_| !list.snapshots.is_empty()).map(|held| format!("all snapshots hold {}", human(held)));
-    let freeing =
-        (list.is_freeing && !list.is_freeing_unasked).then_some("the cluster is freeing the space of deleted snapshots");
-    [held, freeing.map(String::from), schedule::describe(list)].into_iter().flatten()
+    let held = list
+        .held_bytes
+        .filter(|_| !list.snapshots.is_empty())
+        .map(|held| format!("all snapshots hold {}", human(held)));
+    let freeing = (list.is_freeing && !list.is_freeing_unasked)
+        .then_some("the cluster is freeing the space of deleted snapshots");
+    [held, freeing.map(String::from), schedule::describe(list)]
+        .into_iter()
+        .flatten()
 }
 
 #[cfg(test)]
@@ -227,16 +293,37 @@ mod tests {
     #[test]
     fn a_hold_takes_its_tag_first() {
         let read = |first: &str, name: &str| {
-            HoldArgs { which: Which { fs: first.into(), names: vec![name.into()] }, tag: None }.read().unwrap()
+            HoldArgs {
+                which: Which {
+                    fs: first.into(),
+                    names: vec![name.into()],
+                },
+                tag: None,
+            }
+            .read()
+            .unwrap()
         };
         let held = |tag: &str| ("data".into(), vec!["a".into()], tag.into());
-        assert_eq!([read("audit", "data@a"), read("data", "data@a"), read("data", "a")], ["audit", "keep", "keep"].map(held));
+        assert_eq!(
+            [
+                read("audit", "data@a"),
+                read("data", "data@a"),
+                read("data", "a")
+            ],
+            ["audit", "keep", "keep"].map(held)
+        );
     }
 
     #[test]
     fn only_a_wanted_deletion_is_mentioned() {
-        let count =
-            |is_freeing_unasked| notes(&SnapshotList { is_freeing: true, is_freeing_unasked, ..Default::default() }).count();
+        let count = |is_freeing_unasked| {
+            notes(&SnapshotList {
+                is_freeing: true,
+                is_freeing_unasked,
+                ..Default::default()
+            })
+            .count()
+        };
         assert_eq!([false, true].map(count), [1, 0]);
     }
 }

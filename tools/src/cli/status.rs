@@ -1,5 +1,5 @@
-//! `pulsar status` and the lists: prints the report as text. They answer within two seconds, even if the daemon is down or this
-//! node is cut off.
+//! `pulsar status` and the lists: prints the report as text. They answer within two seconds, even
+//! if the daemon is down or this node is cut off.
 
 use super::cluster::unexpected;
 use super::{ONLY_DEV, Place};
@@ -22,7 +22,8 @@ pub(super) struct StatusArgs {
     /// Print JSON
     #[arg(long)]
     json: bool,
-    /// Show only problems; exit code 0 if all is well, 1 for warnings, 2 if data cannot be reached or written
+    /// Show only problems; exit code 0 if all is well, 1 for warnings, 2 if data cannot be reached
+    /// or written
     #[arg(short = 'x')]
     problems_only: bool,
 }
@@ -41,32 +42,60 @@ struct NoStatus {
 impl NoStatus {
     fn new(why: &NoAnswer) -> Self {
         let (code, action) = match why {
-            NoAnswer::NotRunning(..) => ("daemon_down", "start it, or run this command on another node"),
-            NoAnswer::Starting => ("daemon_starting", "wait, or run this command on another node"),
+            NoAnswer::NotRunning(..) => (
+                "daemon_down",
+                "start it, or run this command on another node",
+            ),
+            NoAnswer::Starting => (
+                "daemon_starting",
+                "wait, or run this command on another node",
+            ),
             NoAnswer::NotAllowed(_) => ("not_allowed", "run this command as root"),
-            NoAnswer::TimedOut(_) | NoAnswer::Broken(_) => {
-                ("daemon_silent", "check its log, or run this command on another node")
-            }
+            NoAnswer::TimedOut(_) | NoAnswer::Broken(_) => (
+                "daemon_silent",
+                "check its log, or run this command on another node",
+            ),
         };
-        let unknown = |text: &str| Answer { level: Level::Unknown, text: text.into() };
+        let unknown = |text: &str| Answer {
+            level: Level::Unknown,
+            text: text.into(),
+        };
         NoStatus {
             schema_version: SCHEMA_VERSION,
             current: false,
             data_safe: unknown("unknown: this node's daemon does not reply; ask another node"),
             can_lose_node: unknown("unknown"),
-            writes_accepted: Answer { level: Level::Bad, text: "not on this node".into() },
-            problems: vec![Problem { code: code.into(), level: Level::Bad, what: why.to_string(), action: action.into() }],
+            writes_accepted: Answer {
+                level: Level::Bad,
+                text: "not on this node".into(),
+            },
+            problems: vec![Problem {
+                code: code.into(),
+                level: Level::Bad,
+                what: why.to_string(),
+                action: action.into(),
+            }],
         }
     }
 }
 
 fn fetch(place: &Place) -> Outcome<Result<Status, NoAnswer>> {
     if place.has_only_dev() {
-        return Ok(Err(NoAnswer::NotRunning(CONTROL_SOCKET.into(), "no such file".into())));
+        return Ok(Err(NoAnswer::NotRunning(
+            CONTROL_SOCKET.into(),
+            "no such file".into(),
+        )));
     }
     // Ordinary users may be unable to read the settings, but most nodes have the default socket.
-    let is_default = place.config_file() == Path::new(CONFIG_FILE) && !nix::unistd::geteuid().is_root();
-    let client = place.client().or_else(|e| if is_default { Ok(Client::new(CONTROL_SOCKET)) } else { Err(e) })?;
+    let is_default =
+        place.config_file() == Path::new(CONFIG_FILE) && !nix::unistd::geteuid().is_root();
+    let client = place.client().or_else(|e| {
+        if is_default {
+            Ok(Client::new(CONTROL_SOCKET))
+        } else {
+            Err(e)
+        }
+    })?;
     match client.try_call(Request::Status, QUICK) {
         Ok(Reply::Status(status)) => Ok(Ok(*status)),
         Ok(Reply::Error { message }) => Err(Failure::new(message)),
@@ -86,7 +115,10 @@ pub(super) fn run(place: &Place, args: &StatusArgs) -> Outcome<u8> {
         Err(why) => {
             let mut none = NoStatus::new(&why);
             if let Some(problem) = none.problems.first_mut().filter(|_| place.has_only_dev()) {
-                (problem.what, problem.action) = (ONLY_DEV.into(), "run 'pulsar dev status' or 'pulsar dev on 1 status'".into());
+                (problem.what, problem.action) = (
+                    ONLY_DEV.into(),
+                    "run 'pulsar dev status' or 'pulsar dev on 1 status'".into(),
+                );
             }
             if args.json {
                 json(&none)?;
@@ -118,12 +150,27 @@ struct Listed<'a, T> {
     items: &'a [T],
 }
 
-fn listed<T: Serialize>(status: &Status, items: &[T], as_json: bool, heads: &[&str], rows: Vec<Vec<String>>) -> Outcome<u8> {
+fn listed<T: Serialize>(
+    status: &Status,
+    items: &[T],
+    as_json: bool,
+    heads: &[&str],
+    rows: Vec<Vec<String>>,
+) -> Outcome<u8> {
     if as_json {
-        return json(&Listed { schema_version: SCHEMA_VERSION, current: status.current, items }).map(|()| 0);
+        return json(&Listed {
+            schema_version: SCHEMA_VERSION,
+            current: status.current,
+            items,
+        })
+        .map(|()| 0);
     }
     if !status.current {
-        eprintln!("this node is {}; this is its last known state, from epoch {}", status.absence(), status.epoch);
+        eprintln!(
+            "this node is {}; this is its last known state, from epoch {}",
+            status.absence(),
+            status.epoch
+        );
     }
     table(heads, rows);
     Ok(0)
@@ -131,49 +178,127 @@ fn listed<T: Serialize>(status: &Status, items: &[T], as_json: bool, heads: &[&s
 
 /// Appends to the state of a node or a disk that it is leaving, or how far its drain is.
 fn with_plans(state: &str, leaving: bool, drain: Option<&str>) -> String {
-    if leaving { Some("leaving") } else { drain }.map_or_else(|| state.into(), |plan| format!("{state}, {plan}"))
+    if leaving { Some("leaving") } else { drain }
+        .map_or_else(|| state.into(), |plan| format!("{state}, {plan}"))
 }
 
 pub(super) fn nodes(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     let rows = status.nodes.iter().map(|n| {
-        let state = with_plans(if n.up { "up" } else { "down" }, n.up && n.leaving, n.drain.as_deref());
-        let state = if n.standby { format!("{state}, on standby") } else { state };
-        let (role, labels) = (role_of(n).unwrap_or("-"), labels_text(n).unwrap_or_else(|| "-".into()));
-        vec![n.name.clone(), n.addr.clone(), state, role.into(), n.id.to_string(), labels]
+        let state = with_plans(
+            if n.up { "up" } else { "down" },
+            n.up && n.leaving,
+            n.drain.as_deref(),
+        );
+        let state = if n.standby {
+            format!("{state}, on standby")
+        } else {
+            state
+        };
+        let (role, labels) = (
+            role_of(n).unwrap_or("-"),
+            labels_text(n).unwrap_or_else(|| "-".into()),
+        );
+        vec![
+            n.name.clone(),
+            n.addr.clone(),
+            state,
+            role.into(),
+            n.id.to_string(),
+            labels,
+        ]
     });
-    listed(&status, &status.nodes, as_json, &["NAME", "ADDRESS", "STATE", "ROLE", "NUMBER", "LABELS"], rows.collect())
+    listed(
+        &status,
+        &status.nodes,
+        as_json,
+        &["NAME", "ADDRESS", "STATE", "ROLE", "NUMBER", "LABELS"],
+        rows.collect(),
+    )
 }
 
 pub(super) fn disks(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     // No daemon reports the path of a missing disk, but its node has a record.
-    let places = Settings::load(&place.config_file()).map(|settings| labels::places(&settings.state_dir)).unwrap_or_default();
+    let places = Settings::load(&place.config_file())
+        .map(|settings| labels::places(&settings.state_dir))
+        .unwrap_or_default();
     let rows = status.disks.iter().map(|d| {
-        let recorded = || places.get(&d.uuid).map_or_else(|| "-".into(), |path| path.display().to_string());
+        let recorded = || {
+            places
+                .get(&d.uuid)
+                .map_or_else(|| "-".into(), |path| path.display().to_string())
+        };
         let state = with_plans(&d.state.to_string(), d.leaving, d.drain.as_deref());
-        let (path, errors) = (d.facts.path.clone().unwrap_or_else(recorded), d.facts.errors.map_or("-".into(), errors_text));
-        vec![format!("d{}", d.id), d.node.clone(), state, human(d.size_bytes), human(d.used_bytes), d.uuid.clone(), path, errors]
+        let (path, errors) = (
+            d.facts.path.clone().unwrap_or_else(recorded),
+            d.facts.errors.map_or("-".into(), errors_text),
+        );
+        vec![
+            format!("d{}", d.id),
+            d.node.clone(),
+            state,
+            human(d.size_bytes),
+            human(d.used_bytes),
+            d.uuid.clone(),
+            path,
+            errors,
+        ]
     });
-    let heads = ["DISK", "NODE", "STATE", "SIZE", "ALLOCATED", "UUID", "PATH", "ERRORS"];
+    let heads = [
+        "DISK",
+        "NODE",
+        "STATE",
+        "SIZE",
+        "ALLOCATED",
+        "UUID",
+        "PATH",
+        "ERRORS",
+    ];
     listed(&status, &status.disks, as_json, &heads, rows.collect())
 }
 
 pub(super) fn filesystems(place: &Place, as_json: bool) -> Outcome<u8> {
     let status = fetched(place)?;
     let rows = status.filesystems.iter().map(|f| {
-        let (used, state) = (f.used_bytes.map_or("-".into(), human), if f.formatted { "ready" } else { "not formatted" });
-        let limit = f.limit_bytes.map_or_else(|| if f.reserved { "-" } else { "none" }.into(), human);
+        let (used, state) = (
+            f.used_bytes.map_or("-".into(), human),
+            if f.formatted {
+                "ready"
+            } else {
+                "not formatted"
+            },
+        );
+        let limit = f
+            .limit_bytes
+            .map_or_else(|| if f.reserved { "-" } else { "none" }.into(), human);
         let reserve = match f.reserve_bytes {
             _ if f.reserved => "yes".into(),
             0 => "no".into(),
             bytes => human(bytes),
         };
         let spread = f.spread.clone().unwrap_or_else(|| "none".into());
-        vec![f.name.clone(), f.copies.to_string(), human(f.size_bytes), used, state.into(), limit, reserve, spread]
+        vec![
+            f.name.clone(),
+            f.copies.to_string(),
+            human(f.size_bytes),
+            used,
+            state.into(),
+            limit,
+            reserve,
+            spread,
+        ]
     });
-    let heads = ["NAME", "COPIES", "SIZE", "USED", "STATE", "LIMIT", "RESERVED", "SPREAD"];
-    listed(&status, &status.filesystems, as_json, &heads, rows.collect())
+    let heads = [
+        "NAME", "COPIES", "SIZE", "USED", "STATE", "LIMIT", "RESERVED", "SPREAD",
+    ];
+    listed(
+        &status,
+        &status.filesystems,
+        as_json,
+        &heads,
+        rows.collect(),
+    )
 }
 
 #[cfg(test)]
@@ -202,13 +327,19 @@ mod tests {
     #[test]
     fn only_domains_count_as_problems() {
         let mut status = assess(&view(three()), &facts());
-        let no = Answer { level: Level::Warning, text: "no".into() };
+        let no = Answer {
+            level: Level::Warning,
+            text: "no".into(),
+        };
         status.can_heal_node = Some(no.clone());
         assert!(render(&status, false).contains("\ncould it heal a lost node?  "));
         assert_eq!(render(&status, true), "all is well");
         status.can_lose_domain.insert("rack".into(), no);
         let text = render(&status, true);
-        assert!(text.contains("\ncan a rack be lost now?  ") && !text.contains("heal"), "{text}");
+        assert!(
+            text.contains("\ncan a rack be lost now?  ") && !text.contains("heal"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -229,6 +360,9 @@ mod tests {
             rate_bytes_s: 10 << 20,
             eta_s: Some((90, 300)),
         };
-        assert_eq!(resync_line(&r), "  m2 on d3: 1.0 GiB left to compare, 1.0 MiB copied, 10.0 MiB/s, 90 s to 5 min more");
+        assert_eq!(
+            resync_line(&r),
+            "  m2 on d3: 1.0 GiB left to compare, 1.0 MiB copied, 10.0 MiB/s, 90 s to 5 min more"
+        );
     }
 }

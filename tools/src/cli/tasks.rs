@@ -41,7 +41,11 @@ pub(super) struct ScrubArgs {
 
 /// The help does not offer `stop`. The daemon answers it with the reason why a scrub cannot stop.
 fn scrub_verb() -> impl TypedValueParser<Value = Verb> {
-    let verbs = [PossibleValue::new("start"), PossibleValue::new("status"), PossibleValue::new("stop").hide(true)];
+    let verbs = [
+        PossibleValue::new("start"),
+        PossibleValue::new("status"),
+        PossibleValue::new("stop").hide(true),
+    ];
     PossibleValuesParser::new(verbs).try_map(|verb| Verb::from_str(&verb, false))
 }
 
@@ -62,11 +66,17 @@ pub(super) struct OnlineFsckArgs {
 
 /// Sends the request for a task, and shows its progress.
 fn watch(place: &Place, request: Request) -> Outcome<Answer> {
-    Bar::call(&place.client()?, request, None, SILENCE, |bar, answer| match answer {
-        Answer::Progress { text, done, total } => bar.show(&text, done, total),
-        Answer::Note { text } => bar.note(&text),
-        _ => {}
-    })
+    Bar::call(
+        &place.client()?,
+        request,
+        None,
+        SILENCE,
+        |bar, answer| match answer {
+            Answer::Progress { text, done, total } => bar.show(&text, done, total),
+            Answer::Note { text } => bar.note(&text),
+            _ => {}
+        },
+    )
 }
 
 fn report(answer: Answer, as_json: bool) -> Outcome<TaskReport> {
@@ -79,23 +89,53 @@ fn report(answer: Answer, as_json: bool) -> Outcome<TaskReport> {
         0 => String::new(),
         total => format!(", {} of {total} blocks", report.done),
     };
-    let found = if report.task == "fsck" && report.repaired > 0 { "left" } else { "found" };
-    say!("{}: {}{progress}, {} {found}, {} repaired", report.task, report.state, report.found, report.repaired);
+    let found = if report.task == "fsck" && report.repaired > 0 {
+        "left"
+    } else {
+        "found"
+    };
+    say!(
+        "{}: {}{progress}, {} {found}, {} repaired",
+        report.task,
+        report.state,
+        report.found,
+        report.repaired
+    );
     Ok(report)
 }
 
 pub(super) fn gc(place: &Place, args: &GcArgs) -> Outcome<u8> {
-    let request = Request::Gc { fs: args.fs.clone(), action: args.verb.into(), dry_run: args.dry_run };
+    let request = Request::Gc {
+        fs: args.fs.clone(),
+        action: args.verb.into(),
+        dry_run: args.dry_run,
+    };
     report(watch(place, request)?, args.json).map(|_| 0)
 }
 
 pub(super) fn scrub(place: &Place, args: &ScrubArgs) -> Outcome<u8> {
-    report(watch(place, Request::Scrub { action: args.verb.into() })?, args.json).map(|_| 0)
+    report(
+        watch(
+            place,
+            Request::Scrub {
+                action: args.verb.into(),
+            },
+        )?,
+        args.json,
+    )
+    .map(|_| 0)
 }
 
 pub(super) fn fsck(place: &Place, args: &OnlineFsckArgs) -> Outcome<u8> {
-    let answer = watch(place, Request::Fsck { fs: args.fs.clone(), repair: args.repair, dry_run: args.dry_run })
-        .map_err(|e| Failure::code(e, exit::OPERATIONAL))?;
+    let answer = watch(
+        place,
+        Request::Fsck {
+            fs: args.fs.clone(),
+            repair: args.repair,
+            dry_run: args.dry_run,
+        },
+    )
+    .map_err(|e| Failure::code(e, exit::OPERATIONAL))?;
     Ok(exit::of(&report(answer, args.json)?))
 }
 

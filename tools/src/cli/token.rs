@@ -50,12 +50,19 @@ pub(super) fn time(text: &str) -> Result<Duration, String> {
     let why = |e| format!("{e}; write 30m, 1h or 2d");
     // A capital M would mean months.
     let time = humantime::parse_duration(&text.trim().to_ascii_lowercase()).map_err(why)?;
-    if time.as_secs() == 0 { Err("the time must be at least one second".into()) } else { Ok(time) }
+    if time.as_secs() == 0 {
+        Err("the time must be at least one second".into())
+    } else {
+        Ok(time)
+    }
 }
 
 /// Reads a token from a file, or else from standard input. It is the first line that is not blank.
 pub(super) fn read(file: Option<&Path>) -> Outcome<String> {
-    let source = file.map_or_else(|| "standard input".into(), |file| file.display().to_string());
+    let source = file.map_or_else(
+        || "standard input".into(),
+        |file| file.display().to_string(),
+    );
     let what = || format!("cannot read the token from {source}");
     let input: Box<dyn Read> = match file {
         Some(file) => Box::new(std::fs::File::open(file).context(what)?),
@@ -66,12 +73,17 @@ pub(super) fn read(file: Option<&Path>) -> Outcome<String> {
     }
     for line in BufReader::new(input.take(INPUT_BYTES_MAX)).split(b'\n') {
         let line = line.context(what)?;
-        match String::from_utf8_lossy(&line).trim_start_matches('\u{feff}').trim() {
+        match String::from_utf8_lossy(&line)
+            .trim_start_matches('\u{feff}')
+            .trim()
+        {
             "" => {}
             token => return Ok(token.into()),
         }
     }
-    Err(Failure::new(format!("{source} holds no token; 'pulsar token' prints one on a node of the cluster")))
+    Err(Failure::new(format!(
+        "{source} holds no token; 'pulsar token' prints one on a node of the cluster"
+    )))
 }
 
 #[derive(Serialize)]
@@ -81,19 +93,32 @@ struct Listed {
 }
 
 pub(super) fn run(place: &Place, args: TokenArgs) -> Outcome<u8> {
-    let as_json = matches!(args.command, Some(TokenCommand::List(Format { json: true })));
+    let as_json = matches!(
+        args.command,
+        Some(TokenCommand::List(Format { json: true }))
+    );
     let request = match args.command {
-        None => Request::TokenMake { valid_s: args.valid.as_secs(), uses: args.uses },
+        None => Request::TokenMake {
+            valid_s: args.valid.as_secs(),
+            uses: args.uses,
+        },
         Some(TokenCommand::List(_)) => Request::TokenList,
         Some(TokenCommand::Revoke { token, .. }) => Request::TokenRevoke { token },
     };
     match place.client()?.call(request, CHANGE)? {
         Answer::Token { token } => say!("{token}"),
         Answer::Done { text } => say!("{text}"),
-        Answer::Tokens { tokens } if as_json => json(&Listed { schema_version: SCHEMA_VERSION, items: tokens })?,
+        Answer::Tokens { tokens } if as_json => json(&Listed {
+            schema_version: SCHEMA_VERSION,
+            items: tokens,
+        })?,
         Answer::Tokens { tokens } => {
-            let uses = |uses: Option<u32>| uses.map_or_else(|| "any number".into(), |uses| uses.to_string());
-            let rows = tokens.into_iter().map(|token| vec![token.id, duration(token.valid_s), uses(token.uses)]);
+            let uses = |uses: Option<u32>| {
+                uses.map_or_else(|| "any number".into(), |uses| uses.to_string())
+            };
+            let rows = tokens
+                .into_iter()
+                .map(|token| vec![token.id, duration(token.valid_s), uses(token.uses)]);
             table(&["TOKEN", "VALID FOR", "MACHINES"], rows);
         }
         other => return Err(unexpected(&other)),
@@ -107,7 +132,12 @@ mod tests {
 
     #[test]
     fn durations_are_parsed() {
-        for (text, seconds) in [("1h", 3600), (" 30M ", 1800), ("2 days", 172_800), ("1h 30m", 5400)] {
+        for (text, seconds) in [
+            ("1h", 3600),
+            (" 30M ", 1800),
+            ("2 days", 172_800),
+            ("1h 30m", 5400),
+        ] {
             assert_eq!(time(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
         for text in ["", "0s", "5", "an hour", "-1h"] {

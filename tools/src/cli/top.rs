@@ -25,8 +25,13 @@ pub(super) struct TopArgs {
 
 fn delay(text: &str) -> Result<Duration, String> {
     let text = text.trim().trim_end_matches('s').trim_end();
-    let seconds = text.parse().ok().filter(|seconds| (0.1..=3600.0).contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or_else(|| "expected a number of seconds from 0.1 to 3600".into())
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|seconds| (0.1..=3600.0).contains(seconds));
+    seconds
+        .map(Duration::from_secs_f64)
+        .ok_or_else(|| "expected a number of seconds from 0.1 to 3600".into())
 }
 
 /// A number with about three digits.
@@ -44,24 +49,53 @@ fn fetch(place: &Place) -> Outcome<Work> {
 }
 
 fn render(report: &Report) -> String {
-    let mut lines = vec![format!("{}, during the last {:.1} s", report.node, report.seconds)];
+    let mut lines = vec![format!(
+        "{}, during the last {:.1} s",
+        report.node, report.seconds
+    )];
     if report.work.is_empty() {
         lines.push("no work".into());
         return lines.join("\n");
     }
     let heads = ["PER SECOND", "MB/S", "MEDIAN MS", "99 % MS", "AT ONCE"];
-    lines.push(format!("{:33}{}", "", heads.map(|head| format!("{head:>12}")).concat()));
+    lines.push(format!(
+        "{:33}{}",
+        "",
+        heads.map(|head| format!("{head:>12}")).concat()
+    ));
     let mut layer = "";
     for row in &report.work {
         let shown = if row.layer == layer { "" } else { &row.layer };
         layer = &row.layer;
-        let moved = if row.bytes_per_s > 0.0 { short(row.bytes_per_s / 1e6) } else { String::new() };
-        let numbers = [short(row.per_s), moved, short(row.median_ms), short(row.p99_ms), short(row.at_once)];
-        lines.push(format!("{shown:9}{:24}{}", row.name, numbers.map(|number| format!("{number:>12}")).concat()));
+        let moved = if row.bytes_per_s > 0.0 {
+            short(row.bytes_per_s / 1e6)
+        } else {
+            String::new()
+        };
+        let numbers = [
+            short(row.per_s),
+            moved,
+            short(row.median_ms),
+            short(row.p99_ms),
+            short(row.at_once),
+        ];
+        lines.push(format!(
+            "{shown:9}{:24}{}",
+            row.name,
+            numbers.map(|number| format!("{number:>12}")).concat()
+        ));
     }
     lines.extend((!report.waits.is_empty()).then(String::new));
-    for Waited { node, held_by, per_s } in &report.waits {
-        lines.push(format!("{node} waits for tokens of {held_by}, {} times per second", short(*per_s)));
+    for Waited {
+        node,
+        held_by,
+        per_s,
+    } in &report.waits
+    {
+        lines.push(format!(
+            "{node} waits for tokens of {held_by}, {} times per second",
+            short(*per_s)
+        ));
     }
     lines.join("\n")
 }
@@ -75,10 +109,18 @@ pub(super) fn run(place: &Place, args: &TopArgs) -> Outcome<u8> {
         let now = fetch(place)?;
         let report = Report::new(&earlier, &now);
         if args.json {
-            say!("{}", serde_json::to_string(&report).context(|| "cannot encode the output as JSON".into())?);
+            say!(
+                "{}",
+                serde_json::to_string(&report)
+                    .context(|| "cannot encode the output as JSON".into())?
+            );
         } else {
             // Clears the screen and moves the cursor to the top.
-            say!("{}{}", if redraws { "\x1b[H\x1b[2J" } else { "" }, render(&report));
+            say!(
+                "{}{}",
+                if redraws { "\x1b[H\x1b[2J" } else { "" },
+                render(&report)
+            );
         }
         earlier = now;
     }
@@ -94,7 +136,9 @@ mod tests {
 
     fn work(uptime_ms: u64, writes: u64) -> Work {
         // A range of durations that ends at 1.024 ms.
-        let times = (0..40).map(|range| if range == 39 { writes } else { 0 }).collect();
+        let times = (0..40)
+            .map(|range| if range == 39 { writes } else { 0 })
+            .collect();
         let meter = Reading {
             layer: "files".into(),
             name: "write".into(),
@@ -103,7 +147,11 @@ mod tests {
             times,
             ..Reading::default()
         };
-        let waits = vec![Waits { node: "n1".into(), held_by: "n2".into(), times: writes / 10 }];
+        let waits = vec![Waits {
+            node: "n1".into(),
+            held_by: "n2".into(),
+            times: writes / 10,
+        }];
         Work {
             schema_version: SCHEMA_VERSION,
             node: "n1".into(),
@@ -120,15 +168,24 @@ mod tests {
         let text = render(&report);
         assert!(text.starts_with("n1, during the last 2.0 s\n"), "{text}");
         let row: Vec<&str> = text.lines().nth(2).unwrap().split_whitespace().collect();
-        assert_eq!(row, ["files", "write", "500", "2.05", "1.02", "1.02", "0.50"]);
-        assert!(text.ends_with("n1 waits for tokens of n2, 50.0 times per second"), "{text}");
+        assert_eq!(
+            row,
+            ["files", "write", "500", "2.05", "1.02", "1.02", "0.50"]
+        );
+        assert!(
+            text.ends_with("n1 waits for tokens of n2, 50.0 times per second"),
+            "{text}"
+        );
     }
 
     #[test]
     fn counters_reset_after_a_restart() {
         let report = Report::new(&work(60_000, 5_000), &work(1_000, 100));
         assert_eq!(report.work[0].per_s, 100.0);
-        assert_eq!(render(&Report::new(&work(1_000, 7), &work(2_000, 7))), "n1, during the last 1.0 s\nno work");
+        assert_eq!(
+            render(&Report::new(&work(1_000, 7), &work(2_000, 7))),
+            "n1, during the last 1.0 s\nno work"
+        );
     }
 
     #[test]

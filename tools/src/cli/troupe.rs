@@ -22,7 +22,8 @@ use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TroupeCommand {
-    /// Add a troupe, and wait until its members run. The program reads a line, and answers with a line
+    /// Add a troupe, and wait until its members run. The program reads a line, and answers with a
+    /// line
     Add(Box<AddArgs>),
     /// Make one call, and print the reply of the majority
     Call {
@@ -83,7 +84,8 @@ pub(super) struct AddArgs {
     /// The number of members, each on another node. It never changes
     #[arg(long, value_name = "N", default_value_t = 3)]
     replicas: u16,
-    /// Take calls over HTTP on every node. Any other host than the default 127.0.0.1 needs a password
+    /// Take calls over HTTP on every node. Any other host than the default 127.0.0.1 needs a
+    /// password
     #[arg(long, value_name = "[HOST:]PORT", value_parser = spec::listen)]
     listen: Option<SocketAddr>,
     /// A file with the callers' bearer token. The cluster keeps only its hash
@@ -101,7 +103,8 @@ pub(super) struct AddArgs {
     /// The size at which its log takes no further call [default: 256M]
     #[arg(long, value_name = "SIZE")]
     max_log: Option<Size>,
-    /// The nodes that may run it, the preferred ones first: names or labels, such as n1,n2 or rack=a [default: all]
+    /// The nodes that may run it, the preferred ones first: names or labels, such as n1,n2 or
+    /// rack=a [default: all]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     on: Vec<String>,
     /// The user of the program [default: root]
@@ -136,14 +139,37 @@ impl AddArgs {
             command,
         } = self;
         let refuse = |why: String| Failure::new(format!("troupe {name}: {why}"));
-        let password = password_file.map(|path| spec::password(&name, &read_password(&path)?)).transpose().map_err(refuse)?;
-        let (dir, on) = (dir.as_deref().map(resolve).transpose()?, on.iter().map(|selector| selector.trim().into()).collect());
+        let password = password_file
+            .map(|path| spec::password(&name, &read_password(&path)?))
+            .transpose()
+            .map_err(refuse)?;
+        let (dir, on) = (
+            dir.as_deref().map(resolve).transpose()?,
+            on.iter().map(|selector| selector.trim().into()).collect(),
+        );
         let max_log = max_log.map(|Size(bytes)| bytes);
         let (troupe, env) = (
-            Some(TroupeSpec { replicas, spread, timeout, replace_after, max_log, ..TroupeSpec::default() }),
+            Some(TroupeSpec {
+                replicas,
+                spread,
+                timeout,
+                replace_after,
+                max_log,
+                ..TroupeSpec::default()
+            }),
             env.into_iter().collect(),
         );
-        let spec = Spec { troupe, listen, password, on, user, dir, env, command, ..Spec::default() };
+        let spec = Spec {
+            troupe,
+            listen,
+            password,
+            on,
+            user,
+            dir,
+            env,
+            command,
+            ..Spec::default()
+        };
         let spec = spec.complete().map_err(|mistake| refuse(mistake.text))?;
         Ok(Order::Add(name, spec.into()))
     }
@@ -152,44 +178,127 @@ impl AddArgs {
 pub(super) fn run(place: &Place, command: TroupeCommand) -> Outcome<u8> {
     match command {
         TroupeCommand::Add(args) => ha::carry_out(place, args.order()?),
-        TroupeCommand::Call { name, id, line } => call(place, name, id.map(OsString::into_vec), line.into_vec()),
+        TroupeCommand::Call { name, id, line } => {
+            call(place, name, id.map(OsString::into_vec), line.into_vec())
+        }
         TroupeCommand::Status { name, json } => ha::status(place, Kind::Troupe, name, json, show),
-        TroupeCommand::Logs { name, member, lines } => {
-            if ha::items(place, Kind::Troupe, Some(&name))?.iter().all(|troupe| troupe.members.len() < member.into()) {
+        TroupeCommand::Logs {
+            name,
+            member,
+            lines,
+        } => {
+            if ha::items(place, Kind::Troupe, Some(&name))?
+                .iter()
+                .all(|troupe| troupe.members.len() < member.into())
+            {
                 bail!("troupe {name} has no member {member}");
             }
-            ha::carry_out(place, Order::Logs { name: name.part(member), node: None, lines, follow: false })
+            ha::carry_out(
+                place,
+                Order::Logs {
+                    name: name.part(member),
+                    node: None,
+                    lines,
+                    follow: false,
+                },
+            )
         }
-        TroupeCommand::Restart { name, accept_loss, command } => {
-            ha::carry_out(place, Order::RestartTroupe { name, command, accept_loss })
-        }
+        TroupeCommand::Restart {
+            name,
+            accept_loss,
+            command,
+        } => ha::carry_out(
+            place,
+            Order::RestartTroupe {
+                name,
+                command,
+                accept_loss,
+            },
+        ),
         TroupeCommand::Remove { name, yes } => delete(place, Kind::Troupe, name, yes),
     }
 }
 
 fn call(place: &Place, troupe: Name, id: Option<Vec<u8>>, line: Vec<u8>) -> Outcome<u8> {
     let call = Call::new(id.as_deref(), &line).map_err(Failure::new)?;
-    let nested = Nested { troupe, line: line.into(), id: id.map(Into::into) };
+    let nested = Nested {
+        troupe,
+        line: line.into(),
+        id: id.map(Into::into),
+    };
     let Some(answer) = services::shell::call_from_member(&nested) else {
         return print_output(place, Order::Call(nested.troupe, call));
     };
-    let reply = answer.context(|| "cannot reach the pulsar-cell of this member".into())?.map_err(Failure::new)?;
-    std::io::stdout().write_all(&[&reply[..], b"\n"].concat()).context(|| "cannot write the reply".into()).map(|()| 0)
+    let reply = answer
+        .context(|| "cannot reach the pulsar-cell of this member".into())?
+        .map_err(Failure::new)?;
+    std::io::stdout()
+        .write_all(&[&reply[..], b"\n"].concat())
+        .context(|| "cannot write the reply".into())
+        .map(|()| 0)
 }
 
 fn show(items: &[ServiceStatus], is_one: bool) {
     let mut rows = Vec::new();
     let place = |node: &Option<String>| node.clone().unwrap_or_else(|| "-".into());
-    for ServiceStatus { name, state, node, listen, reason, members, calls, log_bytes, max_log_bytes, .. } in items {
-        let current = members.iter().filter(|member| member.state == Standing::Current).count();
-        let (current, calls) = (format!("{current} of {}", members.len()), calls.map_or("-".into(), |calls| calls.to_string()));
+    for ServiceStatus {
+        name,
+        state,
+        node,
+        listen,
+        reason,
+        members,
+        calls,
+        log_bytes,
+        max_log_bytes,
+        ..
+    } in items
+    {
+        let current = members
+            .iter()
+            .filter(|member| member.state == Standing::Current)
+            .count();
+        let (current, calls) = (
+            format!("{current} of {}", members.len()),
+            calls.map_or("-".into(), |calls| calls.to_string()),
+        );
         let listen = listen.clone().unwrap_or_default();
-        let limit = max_log_bytes.map(|most| format!(" of {}", human(most))).unwrap_or_default();
+        let limit = max_log_bytes
+            .map(|most| format!(" of {}", human(most)))
+            .unwrap_or_default();
         let log = log_bytes.map_or("-".into(), |bytes| format!("{}{limit}", human(bytes)));
-        rows.push(vec![name.clone(), state.to_string(), place(node), current, calls, listen, log, reason.clone()]);
-        for (number, MemberStatus { node, state, applied }) in (1..).zip(members).filter(|_| is_one) {
-            rows.push(vec![format!("  member {number}"), state.to_string(), place(node), String::new(), applied.to_string()]);
+        rows.push(vec![
+            name.clone(),
+            state.to_string(),
+            place(node),
+            current,
+            calls,
+            listen,
+            log,
+            reason.clone(),
+        ]);
+        for (
+            number,
+            MemberStatus {
+                node,
+                state,
+                applied,
+            },
+        ) in (1..).zip(members).filter(|_| is_one)
+        {
+            rows.push(vec![
+                format!("  member {number}"),
+                state.to_string(),
+                place(node),
+                String::new(),
+                applied.to_string(),
+            ]);
         }
     }
-    table(&["NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "LOG", "REASON"], rows);
+    table(
+        &[
+            "NAME", "STATE", "NODE", "MEMBERS", "CALLS", "LISTEN", "LOG", "REASON",
+        ],
+        rows,
+    );
 }

@@ -50,9 +50,11 @@ pub(super) enum DevVerb {
         #[arg(required = true, last = true, value_name = "CMD")]
         command: Vec<OsString>,
     },
-    /// Kill all processes of the named nodes simultaneously (SIGKILL), as if their machines had failed
+    /// Kill all processes of the named nodes simultaneously (SIGKILL), as if their machines had
+    /// failed
     Kill(Nodes),
-    /// Kill only the daemons (SIGKILL); programs wait, and keep their open files if 'start' follows within a minute
+    /// Kill only the daemons (SIGKILL); programs wait, and keep their open files if 'start' follows
+    /// within a minute
     Crash(Nodes),
     /// Stop daemons cleanly; their mounts return errors until they are started again
     Stop(Nodes),
@@ -97,7 +99,10 @@ pub(super) struct Nodes {
 }
 
 fn node_number(text: &str) -> Result<usize, String> {
-    text.strip_prefix('n').unwrap_or(text).parse().map_err(|_| "name a node by its number or its name, such as 2 or n2".into())
+    text.strip_prefix('n')
+        .unwrap_or(text)
+        .parse()
+        .map_err(|_| "name a node by its number or its name, such as 2 or n2".into())
 }
 
 fn disk_size(text: &str) -> Result<Size, String> {
@@ -124,7 +129,8 @@ pub(super) struct UpArgs {
     /// Memory for each node's block cache, in MiB
     #[arg(long, default_value_t = daemon::settings::CACHE_MIB, hide_short_help = true)]
     pub(super) cache_mib: u32,
-    /// How soon a silent node is declared dead: quick, normal, patient. A dead process is noticed at once in any case
+    /// How soon a silent node is declared dead: quick, normal, patient. A dead process is noticed
+    /// at once in any case
     #[arg(long, default_value = "normal", hide_short_help = true)]
     pub(super) timings: String,
 }

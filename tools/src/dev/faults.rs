@@ -20,19 +20,39 @@ impl Dev {
             DevVerb::Stop(Nodes { nodes }) => {
                 self.known(nodes)?;
                 for node in nodes {
-                    let stopped = daemons::stop_daemon(&self.settings(*node)?, daemon::STOP_TIME_MAX)?;
-                    say!("n{node} {}", if stopped { "stopped" } else { "was not running" });
+                    let stopped =
+                        daemons::stop_daemon(&self.settings(*node)?, daemon::STOP_TIME_MAX)?;
+                    say!(
+                        "n{node} {}",
+                        if stopped {
+                            "stopped"
+                        } else {
+                            "was not running"
+                        }
+                    );
                 }
             }
             DevVerb::Pause(Nodes { nodes }) | DevVerb::Resume(Nodes { nodes }) => {
                 self.known(nodes)?;
                 let pause = matches!(verb, DevVerb::Pause(_));
-                self.signal(nodes, if pause { Signal::SIGSTOP } else { Signal::SIGCONT })?;
-                nodes.iter().for_each(|node| say!("n{node} {}", if pause { "frozen" } else { "resumed" }));
+                self.signal(
+                    nodes,
+                    if pause {
+                        Signal::SIGSTOP
+                    } else {
+                        Signal::SIGCONT
+                    },
+                )?;
+                nodes
+                    .iter()
+                    .for_each(|node| say!("n{node} {}", if pause { "frozen" } else { "resumed" }));
             }
             DevVerb::Cut { nodes, .. } | DevVerb::Slow { nodes, .. } | DevVerb::Heal(nodes) => {
                 self.known(&nodes.nodes)?;
-                nodes.nodes.iter().try_for_each(|node| self.rewire(*node, verb))?;
+                nodes
+                    .nodes
+                    .iter()
+                    .try_for_each(|node| self.rewire(*node, verb))?;
             }
             _ => {}
         }
@@ -42,12 +62,21 @@ impl Dev {
     /// Kills daemons. With `is_machine`, their descriptor keepers and services end as well.
     fn kill(&self, nodes: &[usize], is_machine: bool) -> Outcome<()> {
         if is_machine {
-            nodes.iter().try_for_each(|node| self.settings(*node).map(|settings| FdKeepers::of(&settings).dismiss()))?;
+            nodes.iter().try_for_each(|node| {
+                self.settings(*node)
+                    .map(|settings| FdKeepers::of(&settings).dismiss())
+            })?;
         }
         self.signal(nodes, Signal::SIGKILL)?;
         for node in nodes {
-            if let Some(process) = self.process(*node).filter(|process| !process.wait_gone(Duration::from_secs(10))) {
-                bail!("n{node}: process {} does not exit; see 'dmesg'", process.pid);
+            if let Some(process) = self
+                .process(*node)
+                .filter(|process| !process.wait_gone(Duration::from_secs(10)))
+            {
+                bail!(
+                    "n{node}: process {} does not exit; see 'dmesg'",
+                    process.pid
+                );
             }
             if is_machine {
                 self.kill_services(*node)?;
@@ -60,13 +89,23 @@ impl Dev {
     /// Cuts, slows down or heals the network of a node.
     fn rewire(&self, node: usize, verb: &DevVerb) -> Outcome<()> {
         let network = self.network().ok_or_else(|| {
-            Failure::new("this cluster has no network of its own; make it with 'pulsar dev up --netns'").code(EXIT_USAGE)
+            Failure::new(
+                "this cluster has no network of its own; make it with 'pulsar dev up --netns'",
+            )
+            .code(EXIT_USAGE)
         })?;
         match *verb {
-            DevVerb::Cut { from: Some(other), one_way, .. } => {
+            DevVerb::Cut {
+                from: Some(other),
+                one_way,
+                ..
+            } => {
                 self.known(&[other])?;
                 if other == node {
-                    return Err(Failure::new(format!("--from must name another node than {node}")).code(EXIT_USAGE));
+                    return Err(
+                        Failure::new(format!("--from must name another node than {node}"))
+                            .code(EXIT_USAGE),
+                    );
                 }
                 network.drop_packets(node, other)?;
                 if !one_way {
@@ -91,15 +130,31 @@ impl Dev {
     }
 
     fn signal(&self, nodes: &[usize], signal: Signal) -> Outcome<()> {
-        let process = |node: &usize| self.process(*node).ok_or_else(|| Failure::new(format!("n{node} is not running")));
-        nodes.iter().map(process).collect::<Outcome<Vec<_>>>()?.into_iter().try_for_each(|process| process.signal(signal))
+        let process = |node: &usize| {
+            self.process(*node)
+                .ok_or_else(|| Failure::new(format!("n{node} is not running")))
+        };
+        nodes
+            .iter()
+            .map(process)
+            .collect::<Outcome<Vec<_>>>()?
+            .into_iter()
+            .try_for_each(|process| process.signal(signal))
     }
 
-    /// Kills the supervisors of a node and their programs, and removes their addresses from its network.
+    /// Kills the supervisors of a node and their programs, and removes their addresses from its
+    /// network.
     fn kill_services(&self, node: usize) -> Outcome<()> {
-        let (supervisors, netns) = (Supervisors::beside(&self.settings(node)?.control), self.netns(node));
-        let inside =
-            std::thread::spawn(move || netns.as_deref().map_or(Ok(()), netns::enter).map(|()| _ = supervisors.clear_all()));
+        let (supervisors, netns) = (
+            Supervisors::beside(&self.settings(node)?.control),
+            self.netns(node),
+        );
+        let inside = std::thread::spawn(move || {
+            netns
+                .as_deref()
+                .map_or(Ok(()), netns::enter)
+                .map(|()| _ = supervisors.clear_all())
+        });
         inside.join().unwrap_or(Ok(()))
     }
 }

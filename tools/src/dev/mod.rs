@@ -1,9 +1,9 @@
-//! `pulsar dev`: a whole cluster on this machine, to try and to test. It runs the commands that a person would run on several
-//! machines (`init`, `join`, `mkfs`, `mount`). It runs them with its own executable, so nothing else has to be built or
-//! installed.
+//! `pulsar dev`: a whole cluster on this machine, to try and to test. It runs the commands that a
+//! person would run on several machines (`init`, `join`, `mkfs`, `mount`). It runs them with its
+//! own executable, so nothing else has to be built or installed.
 //!
-//! Everything is under one directory: mounts at `n1`, `n2` …, and settings, disks, sockets, logs and PID files under
-//! `state`.
+//! Everything is under one directory: mounts at `n1`, `n2` …, and settings, disks, sockets, logs
+//! and PID files under `state`.
 
 mod args;
 mod faults;
@@ -70,11 +70,20 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
         && let Some((program, rest)) = command.split_first()
     {
         let dev = Dev::open(&args.dir)?;
-        return dev.exec(*node, Command::new(program).args(rest).env("PULSAR_CONFIG", dev.config(*node)));
+        return dev.exec(
+            *node,
+            Command::new(program)
+                .args(rest)
+                .env("PULSAR_CONFIG", dev.config(*node)),
+        );
     }
-    let dir = std::path::absolute(&args.dir).context(|| format!("cannot resolve the path {}", args.dir.display()))?;
+    let dir = std::path::absolute(&args.dir)
+        .context(|| format!("cannot resolve the path {}", args.dir.display()))?;
     // Other users can neither see the daemons' processes nor signal them.
-    if !geteuid().is_root() && !matches!(args.verb, DevVerb::Status { .. }) && dir.join(RECORD).exists() {
+    if !geteuid().is_root()
+        && !matches!(args.verb, DevVerb::Status { .. })
+        && dir.join(RECORD).exists()
+    {
         bail!("this command needs root; try with sudo");
     }
     match &args.verb {
@@ -92,14 +101,21 @@ pub fn run(args: &DevArgs) -> Outcome<u8> {
     Ok(0)
 }
 
-/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs. If the command or a program in it
-/// can have its own `--dir`, that must name a local cluster.
+/// Takes `--dir` out of the command of `dev on`, so that it may come last as with the other verbs.
+/// If the command or a program in it can have its own `--dir`, that must name a local cluster.
 fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
     let is_ours = |path: &PathBuf| path.join(RECORD).exists() || !takes_dir(command);
     let (mut dir, mut rest, mut words) = (None, Vec::new(), command.iter());
     while let Some(word) = words.next() {
-        let joined = word.to_str().and_then(|word| word.strip_prefix("--dir=")).map(PathBuf::from);
-        let next = words.as_slice().first().filter(|_| word == "--dir").map(PathBuf::from);
+        let joined = word
+            .to_str()
+            .and_then(|word| word.strip_prefix("--dir="))
+            .map(PathBuf::from);
+        let next = words
+            .as_slice()
+            .first()
+            .filter(|_| word == "--dir")
+            .map(PathBuf::from);
         match (joined.filter(is_ours), next.filter(is_ours)) {
             (Some(path), _) => dir = Some(path),
             (None, Some(_)) => dir = words.next().map(PathBuf::from),
@@ -111,8 +127,12 @@ fn without_dir(command: &[OsString]) -> (Option<PathBuf>, Vec<&OsString>) {
 
 fn takes_dir(command: &[OsString]) -> bool {
     let all = Cli::command();
-    let verb = command.iter().fold(&all, |verb, word| verb.find_subcommand(word).unwrap_or(verb));
-    verb.get_arguments().any(|argument| argument.get_long() == Some("dir")) || command.iter().any(|word| word == "--")
+    let verb = command.iter().fold(&all, |verb, word| {
+        verb.find_subcommand(word).unwrap_or(verb)
+    });
+    verb.get_arguments()
+        .any(|argument| argument.get_long() == Some("dir"))
+        || command.iter().any(|word| word == "--")
 }
 
 /// Whether the current directory has a local cluster under the default name.
@@ -120,7 +140,8 @@ pub(crate) fn is_here() -> bool {
     Path::new(DIR).join(RECORD).exists()
 }
 
-/// The network namespace of the node with this configuration file, if `dev up --netns` has made that node.
+/// The network namespace of the node with this configuration file, if `dev up --netns` has made
+/// that node.
 pub(crate) fn netns_of(config: &Path) -> Option<PathBuf> {
     let config = config.canonicalize().ok()?;
     let dev = Dev::open(config.ancestors().nth(3)?).ok()?;
@@ -131,12 +152,18 @@ impl Dev {
     fn open(dir: &Path) -> Outcome<Dev> {
         let none = |dir: &Path, why: String| {
             let advice = "make one with 'pulsar dev up', or name it with --dir";
-            Failure::new(format!("there is no local cluster in {}{why}; {advice}", dir.display()))
+            Failure::new(format!(
+                "there is no local cluster in {}{why}; {advice}",
+                dir.display()
+            ))
         };
-        let dir = dir.canonicalize().map_err(|e| none(dir, format!(": {e}")))?;
+        let dir = dir
+            .canonicalize()
+            .map_err(|e| none(dir, format!(": {e}")))?;
         let file = dir.join(RECORD);
         let text = std::fs::read(&file).map_err(|e| none(&dir, format!(" ({RECORD}: {e})")))?;
-        let record = serde_json::from_slice(&text).context(|| format!("{} is damaged", file.display()))?;
+        let record =
+            serde_json::from_slice(&text).context(|| format!("{} is damaged", file.display()))?;
         let exe = std::env::current_exe().context(|| "cannot find this program".into())?;
         Ok(Dev { dir, exe, record })
     }
@@ -179,12 +206,20 @@ impl Dev {
 
     /// The nodes that do not run. Leaves out those that `node remove` has taken out of the cluster.
     fn stopped(&self) -> Vec<usize> {
-        self.all().filter(|n| self.config(*n).exists() && self.process(*n).is_none()).collect()
+        self.all()
+            .filter(|n| self.config(*n).exists() && self.process(*n).is_none())
+            .collect()
     }
 
     fn known(&self, nodes: &[usize]) -> Outcome<()> {
-        let Some(n) = nodes.iter().find(|n| !self.all().contains(n)) else { return Ok(()) };
-        Err(Failure::new(format!("there is no node {n}; the nodes are 1 to {}", self.record.nodes)).code(EXIT_USAGE))
+        let Some(n) = nodes.iter().find(|n| !self.all().contains(n)) else {
+            return Ok(());
+        };
+        Err(Failure::new(format!(
+            "there is no node {n}; the nodes are 1 to {}",
+            self.record.nodes
+        ))
+        .code(EXIT_USAGE))
     }
 
     fn save(&self) -> Outcome<()> {
@@ -203,7 +238,8 @@ impl Dev {
         command
     }
 
-    /// Replaces this process with a node's command, which thus gets the terminal and the signals, and sets the exit code.
+    /// Replaces this process with a node's command, which thus gets the terminal and the signals,
+    /// and sets the exit code.
     fn exec(&self, node: usize, command: &mut Command) -> Outcome<u8> {
         self.known(&[node])?;
         if let Some(network) = self.network() {
@@ -219,13 +255,20 @@ impl Dev {
 
     /// Runs a command on a node, and returns its output.
     fn command(&self, node: usize, args: &[&str]) -> Outcome<String> {
-        let output = self.program(node).args(args).output().context(|| format!("cannot run {}", self.exe.display()))?;
+        let output = self
+            .program(node)
+            .args(args)
+            .output()
+            .context(|| format!("cannot run {}", self.exe.display()))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         let why = String::from_utf8_lossy(&output.stderr);
         let verb = args.first().copied().unwrap_or_default();
-        Err(Failure::new(format!("n{node}: 'pulsar {verb}' failed: {}", why.trim().trim_start_matches("pulsar: "))))
+        Err(Failure::new(format!(
+            "n{node}: 'pulsar {verb}' failed: {}",
+            why.trim().trim_start_matches("pulsar: ")
+        )))
     }
 
     /// Mounts the file system on a node, unless it is mounted already.
@@ -235,7 +278,8 @@ impl Dev {
             return Ok(());
         }
         std::fs::create_dir_all(&dir).context(|| format!("cannot create {}", dir.display()))?;
-        self.command(node, &["mount", FS_NAME, &dir.display().to_string()]).map(drop)
+        self.command(node, &["mount", FS_NAME, &dir.display().to_string()])
+            .map(drop)
     }
 
     /// The status report of a node, if it answers.
@@ -246,17 +290,28 @@ impl Dev {
         }
     }
 
-    fn wait_for(&self, what: &str, limit: Duration, enough: impl Fn(&Status) -> bool) -> Outcome<()> {
+    fn wait_for(
+        &self,
+        what: &str,
+        limit: Duration,
+        enough: impl Fn(&Status) -> bool,
+    ) -> Outcome<()> {
         let step = Duration::from_millis(50);
         let mut waited = Duration::ZERO;
         loop {
-            let status = self.all().find_map(|n| self.status_of(n).filter(|s| s.current)).or_else(|| self.status_of(1));
+            let status = self
+                .all()
+                .find_map(|n| self.status_of(n).filter(|s| s.current))
+                .or_else(|| self.status_of(1));
             if status.as_ref().is_some_and(&enough) {
                 return Ok(());
             }
             if waited >= limit {
                 let last = status.map_or_else(|| "no daemon answers".into(), |s| render(&s, false));
-                bail!("gave up after waiting {} s for {what}:\n{last}", limit.as_secs());
+                bail!(
+                    "gave up after waiting {} s for {what}:\n{last}",
+                    limit.as_secs()
+                );
             }
             std::thread::sleep(step);
             waited += step;
@@ -265,14 +320,28 @@ impl Dev {
 
     /// Whether most voters run. After `pulsar recover`, one node can be the only voter.
     fn has_running_majority(&self) -> bool {
-        let Some(status) = self.all().filter_map(|n| self.status_of(n)).max_by_key(|status| status.epoch) else { return false };
-        let voters = Vec::from_iter(status.nodes.iter().filter(|node| node.voter).map(|node| &node.name));
-        let running = self.all().filter(|n| self.process(*n).is_some() && voters.contains(&&format!("n{n}")));
+        let Some(status) = self
+            .all()
+            .filter_map(|n| self.status_of(n))
+            .max_by_key(|status| status.epoch)
+        else {
+            return false;
+        };
+        let voters = Vec::from_iter(
+            status
+                .nodes
+                .iter()
+                .filter(|node| node.voter)
+                .map(|node| &node.name),
+        );
+        let running = self
+            .all()
+            .filter(|n| self.process(*n).is_some() && voters.contains(&&format!("n{n}")));
         running.count() * 2 > voters.len()
     }
 
-    /// Starts daemons, which restore their mounts. This only waits for the mounts if most nodes run, because fewer may lack
-    /// votes or copies.
+    /// Starts daemons, which restore their mounts. This only waits for the mounts if most nodes
+    /// run, because fewer may lack votes or copies.
     fn start(&self, nodes: &[usize]) -> Outcome<()> {
         for node in nodes {
             if daemons::runs(&self.settings(*node)?)? {
@@ -282,7 +351,10 @@ impl Dev {
             daemons::start_daemon(&self.exe, &self.config(*node), self.netns(*node).as_deref())?;
             say!("n{node} is running");
         }
-        let (running, all) = (self.all().filter(|n| self.process(*n).is_some()).count(), self.record.nodes);
+        let (running, all) = (
+            self.all().filter(|n| self.process(*n).is_some()).count(),
+            self.record.nodes,
+        );
         if running * 2 <= all {
             let result = if self.has_running_majority() {
                 "they hold a majority of the votes, but may lack copies"
@@ -292,11 +364,17 @@ impl Dev {
             say!("only {running} of {all} nodes are running; {result}");
             return Ok(());
         }
-        self.wait_for("the cluster to serve its file system again", Duration::from_secs(60), |s| {
-            s.current
-                && s.recovered == cluster::Layer::Fs
-                && nodes.iter().all(|n| s.nodes.iter().any(|x| x.name == format!("n{n}") && x.up))
-        })?;
+        self.wait_for(
+            "the cluster to serve its file system again",
+            Duration::from_secs(60),
+            |s| {
+                s.current
+                    && s.recovered == cluster::Layer::Fs
+                    && nodes
+                        .iter()
+                        .all(|n| s.nodes.iter().any(|x| x.name == format!("n{n}") && x.up))
+            },
+        )?;
         for node in nodes {
             let mut waited = Duration::ZERO;
             let dir = self.mount_dir(*node);
@@ -306,14 +384,18 @@ impl Dev {
                 std::thread::sleep(step);
                 waited += step;
                 if table::mounted_at(&dir)?.is_none() {
-                    // The file system was not mounted when the daemon stopped, or has been unmounted since.
+                    // The file system was not mounted when the daemon stopped, or has been
+                    // unmounted since.
                     match self.mount(*node) {
                         Err(e) if table::mounted_at(&dir)?.is_none() => return Err(e),
                         Ok(()) | Err(_) => {}
                     }
                 }
                 if waited > Duration::from_secs(60) {
-                    bail!("n{node} did not restore the mount on {}; see its events", dir.display());
+                    bail!(
+                        "n{node} did not restore the mount on {}; see its events",
+                        dir.display()
+                    );
                 }
             }
             self.wait_for_binds(*node)?;
@@ -322,11 +404,15 @@ impl Dev {
         Ok(())
     }
 
-    /// The daemon restores the bind mounts just after their mount. Another file system may delay its report forever.
+    /// The daemon restores the bind mounts just after their mount. Another file system may delay
+    /// its report forever.
     fn wait_for_binds(&self, node: usize) -> Outcome<()> {
-        let (client, request) = (Client::of(&self.settings(node)?), || Request::Broken { follow: false });
+        let (client, request) = (Client::of(&self.settings(node)?), || Request::Broken {
+            follow: false,
+        });
         for _ in 0..200 {
-            if !matches!(client.try_call(request(), QUICK), Ok(Answer::Broken(state)) if state.is_restoring) {
+            if !matches!(client.try_call(request(), QUICK), Ok(Answer::Broken(state)) if state.is_restoring)
+            {
                 break;
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -336,7 +422,11 @@ impl Dev {
 
     fn status(&self, json: bool) -> Outcome<()> {
         let reports: Vec<Option<Status>> = self.all().map(|n| self.status_of(n)).collect();
-        let best = reports.iter().flatten().find(|s| s.current).or_else(|| reports.iter().flatten().next());
+        let best = reports
+            .iter()
+            .flatten()
+            .find(|s| s.current)
+            .or_else(|| reports.iter().flatten().next());
         if json {
             let text = serde_json::to_string_pretty(&best).context(|| "cannot make JSON".into())?;
             say!("{text}");
@@ -356,21 +446,35 @@ impl Dev {
                 Some(s) => s.absence(),
                 None => "no answer",
             };
-            let link = if network.as_ref().and_then(|n| n.linked(node)) == Some(false) { ", network cut" } else { "" };
+            let link = if network.as_ref().and_then(|n| n.linked(node)) == Some(false) {
+                ", network cut"
+            } else {
+                ""
+            };
             let mounted = match table::mounted_at(&self.mount_dir(node))? {
                 Some(_) if report.is_some() => "mounted",
                 Some(_) => "mounted without a daemon",
                 None => "not mounted",
             };
-            say!("n{node}  {process}, {member}{link}, {mounted} at {}", self.mount_dir(node).display());
+            say!(
+                "n{node}  {process}, {member}{link}, {mounted} at {}",
+                self.mount_dir(node).display()
+            );
         }
         say!();
         match best {
             Some(status) => say!("{}", render(status, false)),
-            None => say!("no daemon answers; logs are in {}", self.dir.join("state/n*/data/pulsard.log").display()),
+            None => say!(
+                "no daemon answers; logs are in {}",
+                self.dir.join("state/n*/data/pulsard.log").display()
+            ),
         }
         if best.is_none_or(|s| s.worst() >= Level::Bad) {
-            say!("\nstart the nodes that are down with '{} dev --dir {} start'", self.exe.display(), self.dir.display());
+            say!(
+                "\nstart the nodes that are down with '{} dev --dir {} start'",
+                self.exe.display(),
+                self.dir.display()
+            );
         }
         Ok(())
     }
@@ -391,8 +495,15 @@ mod tests {
 
     #[test]
     fn commands_keep_their_own_dir() {
-        let taken = |line: &str| without_dir(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).0;
-        for line in ["replicate add dev /copy", "snapshot diff dev a", "send dev@a", "ha add web", "troupe restart sum -- sum"] {
+        let taken =
+            |line: &str| without_dir(&line.split(' ').map(OsString::from).collect::<Vec<_>>()).0;
+        for line in [
+            "replicate add dev /copy",
+            "snapshot diff dev a",
+            "send dev@a",
+            "ha add web",
+            "troupe restart sum -- sum",
+        ] {
             assert_eq!(taken(&format!("{line} --dir /absent")), None, "{line}");
         }
         assert_eq!(taken("snapshot list --dir /absent"), Some("/absent".into()));
@@ -406,9 +517,22 @@ mod tests {
         std::fs::write(&config, "").unwrap();
         assert_eq!(netns_of(&config), None);
         for netns in [false, true] {
-            let record = Record { schema_version: 1, nodes: 3, copies: 2, netns, complete: true };
-            std::fs::write(dir.path().join(RECORD), serde_json::to_vec(&record).unwrap()).unwrap();
-            assert_eq!(netns_of(&config), netns.then(|| Network::of(&dir.path().canonicalize().unwrap()).path(2)));
+            let record = Record {
+                schema_version: 1,
+                nodes: 3,
+                copies: 2,
+                netns,
+                complete: true,
+            };
+            std::fs::write(
+                dir.path().join(RECORD),
+                serde_json::to_vec(&record).unwrap(),
+            )
+            .unwrap();
+            assert_eq!(
+                netns_of(&config),
+                netns.then(|| Network::of(&dir.path().canonicalize().unwrap()).path(2))
+            );
         }
     }
 
@@ -418,7 +542,13 @@ mod tests {
         let base = dir.path().join("c");
         std::fs::create_dir_all(base.join("state/n1")).unwrap();
         std::fs::create_dir_all(base.join("n1")).unwrap();
-        let record = Record { schema_version: 1, nodes: 3, copies: 2, netns: false, complete: false };
+        let record = Record {
+            schema_version: 1,
+            nodes: 3,
+            copies: 2,
+            netns: false,
+            complete: false,
+        };
         std::fs::write(base.join(RECORD), serde_json::to_vec(&record).unwrap()).unwrap();
         Dev::down(&base, false).unwrap();
         assert!(!base.exists());

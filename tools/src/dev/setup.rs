@@ -1,4 +1,5 @@
-//! Makes a local cluster, and removes it. `down` removes only what `up` made, in whatever state it is.
+//! Makes a local cluster, and removes it. `down` removes only what `up` made, in whatever state it
+//! is.
 
 use super::args::UpArgs;
 use super::{Dev, FS_NAME, RECORD, Record, netns};
@@ -19,7 +20,8 @@ const NODES: u8 = 3;
 const DISK_SIZE: Size = Size(8 << 30);
 /// How many ports are tried if they are free for UDP, but not for TCP.
 const PORT_TRIES_MAX: u32 = 100;
-/// These lie below the ports that Linux gives to outgoing connections. Such a connection could take a port while its daemon is down.
+/// These lie below the ports that Linux gives to outgoing connections. Such a connection could take
+/// a port while its daemon is down.
 const PORTS: std::ops::Range<u16> = 10_000..32_000;
 const RESERVED_PORTS: &str = "/run/pulsar-dev-ports";
 
@@ -31,7 +33,11 @@ fn sudo_id(variable: &str) -> Option<u32> {
 /// Reports missing prerequisites before the command creates anything.
 fn preflight(netns: bool) -> Outcome<()> {
     table::check_possible()?;
-    if netns { netns::check_possible() } else { Ok(()) }
+    if netns {
+        netns::check_possible()
+    } else {
+        Ok(())
+    }
 }
 
 impl Dev {
@@ -48,22 +54,49 @@ impl Dev {
             Dev::down(dir, false)?;
             std::fs::create_dir_all(dir).context(|| format!("cannot create {}", dir.display()))?;
         }
-        let dir = dir.canonicalize().context(|| format!("cannot find {}", dir.display()))?;
-        if std::fs::read_dir(&dir).context(|| format!("cannot read {}", dir.display()))?.next().is_some() {
-            bail!("{} is not empty; name another directory with --dir", dir.display());
+        let dir = dir
+            .canonicalize()
+            .context(|| format!("cannot find {}", dir.display()))?;
+        if std::fs::read_dir(&dir)
+            .context(|| format!("cannot read {}", dir.display()))?
+            .next()
+            .is_some()
+        {
+            bail!(
+                "{} is not empty; name another directory with --dir",
+                dir.display()
+            );
         }
         let nodes = args.nodes.unwrap_or(NODES);
         let (copies, nodes) = (args.copies.unwrap_or(nodes.min(2)), usize::from(nodes));
         if usize::from(copies) > nodes {
-            return Err(Failure::new(format!("{copies} copies need {copies} nodes, not {nodes}")).code(EXIT_USAGE));
+            return Err(
+                Failure::new(format!("{copies} copies need {copies} nodes, not {nodes}"))
+                    .code(EXIT_USAGE),
+            );
         }
         let exe = std::env::current_exe().context(|| "cannot find this program".into())?;
-        let mut dev = Dev { dir, exe, record: Record { schema_version: 1, nodes, copies, netns: args.netns, complete: false } };
+        let mut dev = Dev {
+            dir,
+            exe,
+            record: Record {
+                schema_version: 1,
+                nodes,
+                copies,
+                netns: args.netns,
+                complete: false,
+            },
+        };
         dev.save()?;
         dev.make(args).map_err(|e| {
             let (dir, logs) = (dev.dir.display(), dev.dir.join("state/n*/data/pulsard.log"));
-            let stays = format!("the unfinished cluster stays for you to inspect (logs: {})", logs.display());
-            Failure::new(format!("{e}\n{stays}; 'pulsar dev down --dir {dir}' removes it"))
+            let stays = format!(
+                "the unfinished cluster stays for you to inspect (logs: {})",
+                logs.display()
+            );
+            Failure::new(format!(
+                "{e}\n{stays}; 'pulsar dev down --dir {dir}' removes it"
+            ))
         })
     }
 
@@ -77,17 +110,43 @@ impl Dev {
         let token = token_file.display().to_string();
         for (node, address) in self.all().zip(&addresses) {
             let state = self.state(node);
-            std::fs::create_dir_all(&state).context(|| format!("cannot create {}", state.display()))?;
+            std::fs::create_dir_all(&state)
+                .context(|| format!("cannot create {}", state.display()))?;
             let name = format!("n{node}");
-            let disk = format!("{}:{}", self.disk(node).display(), args.disk_size.unwrap_or(DISK_SIZE).0);
-            let (data, control) = (state.join("data").display().to_string(), state.join("control.sock").display().to_string());
+            let disk = format!(
+                "{}:{}",
+                self.disk(node).display(),
+                args.disk_size.unwrap_or(DISK_SIZE).0
+            );
+            let (data, control) = (
+                state.join("data").display().to_string(),
+                state.join("control.sock").display().to_string(),
+            );
             let cache = args.cache_mib.to_string();
             let mut words = match node {
                 1 => vec!["init", "--cluster", "dev", "--timings", &args.timings],
                 _ => vec!["join", "--token-file", &token],
             };
-            words.extend(["--name", &name, "--listen", address, "--state-dir", &data, "--control", &control]);
-            words.extend(["--disk", &disk, "--sparse", "--cache-mib", &cache, "--allow", "root", "--start"]);
+            words.extend([
+                "--name",
+                &name,
+                "--listen",
+                address,
+                "--state-dir",
+                &data,
+                "--control",
+                &control,
+            ]);
+            words.extend([
+                "--disk",
+                &disk,
+                "--sparse",
+                "--cache-mib",
+                &cache,
+                "--allow",
+                "root",
+                "--start",
+            ]);
             self.command(node, &words)?;
             if node == 1 {
                 write_atomically(&token_file, self.command(1, &["token"])?.as_bytes(), 0o600)
@@ -96,10 +155,17 @@ impl Dev {
             say!("n{node} is running at {address}");
         }
         std::fs::remove_file(&token_file).context(|| format!("cannot remove {token}"))?;
-        self.wait_for("all nodes and disks to come up", Duration::from_secs(60), |s| {
-            let up = s.nodes.iter().filter(|n| n.up).count();
-            up == self.record.nodes && s.disks.len() == self.record.nodes && s.recovered == cluster::Layer::Fs && s.current
-        })?;
+        self.wait_for(
+            "all nodes and disks to come up",
+            Duration::from_secs(60),
+            |s| {
+                let up = s.nodes.iter().filter(|n| n.up).count();
+                up == self.record.nodes
+                    && s.disks.len() == self.record.nodes
+                    && s.recovered == cluster::Layer::Fs
+                    && s.current
+            },
+        )?;
         self.wait_for_votes()?;
         let copies = self.record.copies.to_string();
         let mut mkfs = vec!["mkfs", FS_NAME, "--copies", &copies];
@@ -123,40 +189,72 @@ impl Dev {
         Ok(())
     }
 
-    /// Waits until the cluster can lose any node. At first only the first node votes, and each node learns of its own vote a
-    /// moment after the leader.
+    /// Waits until the cluster can lose any node. At first only the first node votes, and each node
+    /// learns of its own vote a moment after the leader.
     fn wait_for_votes(&self) -> Outcome<()> {
         if voters_among(self.record.nodes) == 1 {
             return Ok(());
         }
-        self.wait_for("the nodes to get their votes", Duration::from_secs(60), |_| {
-            self.all().all(|node| self.status_of(node).is_some_and(|s| s.can_lose_node.level == Level::Ok))
-        })
+        self.wait_for(
+            "the nodes to get their votes",
+            Duration::from_secs(60),
+            |_| {
+                self.all().all(|node| {
+                    self.status_of(node)
+                        .is_some_and(|s| s.can_lose_node.level == Level::Ok)
+                })
+            },
+        )
     }
 
     /// Finds a free address for each node.
     fn addresses(&self) -> Outcome<Vec<String>> {
         if let Some(network) = self.network() {
-            return Ok(self.all().map(|n| format!("{}:{}", network.address(n), daemon::settings::PORT)).collect());
+            return Ok(self
+                .all()
+                .map(|n| format!("{}:{}", network.address(n), daemon::settings::PORT))
+                .collect());
         }
-        self.all().map(|_| Ok(reserve_port(&self.dir)?.to_string())).collect()
+        self.all()
+            .map(|_| Ok(reserve_port(&self.dir)?.to_string()))
+            .collect()
     }
 
     fn up_again(&self, args: &UpArgs) -> Outcome<()> {
-        let Record { nodes, copies, netns, .. } = self.record;
+        let Record {
+            nodes,
+            copies,
+            netns,
+            ..
+        } = self.record;
         let differences = [
-            (args.nodes.is_some_and(|wanted| usize::from(wanted) != nodes), format!("with --nodes {nodes}")),
-            (args.copies.is_some_and(|wanted| wanted != copies), format!("with --copies {copies}")),
+            (
+                args.nodes
+                    .is_some_and(|wanted| usize::from(wanted) != nodes),
+                format!("with --nodes {nodes}"),
+            ),
+            (
+                args.copies.is_some_and(|wanted| wanted != copies),
+                format!("with --copies {copies}"),
+            ),
             (args.netns && !netns, "without --netns".into()),
         ];
         if let Some((_, made)) = differences.iter().find(|(differs, _)| *differs) {
             eprintln!(
-                "warning: the cluster in {} was made {made}, and stays so; name another --dir, or remove it with 'pulsar dev down'",
+                "warning: the cluster in {} was made {made}, and stays so; name another --dir, or \
+                 remove it with 'pulsar dev down'",
                 self.dir.display()
             );
         }
-        if args.disk_size.is_some() || args.reserve || args.cache_mib != daemon::settings::CACHE_MIB || args.timings != "normal" {
-            eprintln!("warning: this cluster exists, so --disk-size, --reserve, --cache-mib and --timings have no effect");
+        if args.disk_size.is_some()
+            || args.reserve
+            || args.cache_mib != daemon::settings::CACHE_MIB
+            || args.timings != "normal"
+        {
+            eprintln!(
+                "warning: this cluster exists, so --disk-size, --reserve, --cache-mib and \
+                 --timings have no effect"
+            );
         }
         if let Some(network) = self.network() {
             network.up(self.record.nodes)?;
@@ -171,14 +269,35 @@ impl Dev {
     }
 
     fn hints(&self) {
-        let (dir, exe, Record { nodes, copies, netns, .. }) = (self.dir.display(), self.exe.display(), &self.record);
-        say!("\nThe cluster is up: {nodes} nodes, {copies} copies, mounted at {dir}/n1 … n{nodes}. To try:");
-        let sudo = if sudo_id("SUDO_UID").is_some() { "sudo " } else { "" };
+        let (
+            dir,
+            exe,
+            Record {
+                nodes,
+                copies,
+                netns,
+                ..
+            },
+        ) = (self.dir.display(), self.exe.display(), &self.record);
+        say!(
+            "\nThe cluster is up: {nodes} nodes, {copies} copies, mounted at {dir}/n1 … n{nodes}. \
+             To try:"
+        );
+        let sudo = if sudo_id("SUDO_UID").is_some() {
+            "sudo "
+        } else {
+            ""
+        };
         let pulsar = format!("{sudo}{exe} dev --dir {dir}");
-        say!("  echo hello > {dir}/n1/hello; cat {dir}/n{}/hello", nodes.min(&2));
+        say!(
+            "  echo hello > {dir}/n1/hello; cat {dir}/n{}/hello",
+            nodes.min(&2)
+        );
         say!("  {pulsar} status");
         if *nodes > 2 {
-            say!("  {pulsar} kill 2; echo still here > {dir}/n1/a; cat {dir}/n3/a; {pulsar} start 2");
+            say!(
+                "  {pulsar} kill 2; echo still here > {dir}/n1/a; cat {dir}/n3/a; {pulsar} start 2"
+            );
         }
         if *netns {
             say!("  {pulsar} cut 3; {pulsar} status; {pulsar} heal 3");
@@ -186,8 +305,13 @@ impl Dev {
         say!("  {pulsar} on 1 events --follow");
         say!("  {pulsar} down");
         if let Some(page) = self.status_of(1).and_then(|status| status.page) {
-            let inside = self.netns(1).map(|netns| format!(" (inside 'nsenter --net={}')", netns.display()));
-            say!("The status page of n1 is at {page}{}", inside.unwrap_or_default());
+            let inside = self
+                .netns(1)
+                .map(|netns| format!(" (inside 'nsenter --net={}')", netns.display()));
+            say!(
+                "The status page of n1 is at {page}{}",
+                inside.unwrap_or_default()
+            );
         }
     }
 
@@ -199,65 +323,112 @@ impl Dev {
         }
         let dev = Dev::open(dir)?;
         let mut failures = Vec::new();
-        // All daemons get the signal at the same time. Otherwise the last ones would wait for a majority that no longer exists.
+        // All daemons get the signal at the same time. Otherwise the last ones would wait for a
+        // majority that no longer exists.
         let processes: Vec<Process> = dev.all().filter_map(|n| dev.process(n)).collect();
         for process in &processes {
-            let signal = if keep { Signal::SIGTERM } else { Signal::SIGKILL };
+            let signal = if keep {
+                Signal::SIGTERM
+            } else {
+                Signal::SIGKILL
+            };
             let _ = process.signal(signal);
             let _ = process.signal(Signal::SIGCONT);
         }
-        let limit = if keep { daemon::STOP_TIME_MAX } else { Duration::from_secs(5) };
+        let limit = if keep {
+            daemon::STOP_TIME_MAX
+        } else {
+            Duration::from_secs(5)
+        };
         for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {
-            failures.extend(daemons::stop_daemon(&settings, limit).err().map(|e| e.message));
+            failures.extend(
+                daemons::stop_daemon(&settings, limit)
+                    .err()
+                    .map(|e| e.message),
+            );
         }
         // A daemon removes its PID file a moment before it unlocks its state.
-        processes.iter().for_each(|process| _ = process.wait_gone(Duration::from_secs(5)));
+        processes
+            .iter()
+            .for_each(|process| _ = process.wait_gone(Duration::from_secs(5)));
         for settings in dev.all().filter_map(|node| dev.settings(node).ok()) {
-            failures.extend(daemon::volumes::Driver::of(&settings).end().err().map(|e| e.message));
+            failures.extend(
+                daemon::volumes::Driver::of(&settings)
+                    .end()
+                    .err()
+                    .map(|e| e.message),
+            );
         }
-        for mounted in table::mounted()?.iter().rev().filter(|m| m.dir.starts_with(&dev.dir)) {
+        for mounted in table::mounted()?
+            .iter()
+            .rev()
+            .filter(|m| m.dir.starts_with(&dev.dir))
+        {
             failures.extend(table::take_away(&mounted.dir).err().map(|e| e.message));
         }
-        failures.extend(dev.network().and_then(|network| network.down().err()).map(|e| e.message));
+        failures.extend(
+            dev.network()
+                .and_then(|network| network.down().err())
+                .map(|e| e.message),
+        );
         if !failures.is_empty() {
             return Err(Failure::new(failures.join("\n")));
         }
         if keep {
-            say!("stopped; 'pulsar dev up --dir {}' brings it back", dev.dir.display());
+            say!(
+                "stopped; 'pulsar dev up --dir {}' brings it back",
+                dev.dir.display()
+            );
             return Ok(());
         }
-        let remove = |path: PathBuf, how: fn(PathBuf) -> std::io::Result<()>| match how(path.clone()) {
+        let remove = |path: PathBuf, how: fn(PathBuf) -> std::io::Result<()>| match how(path.clone())
+        {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed.context(|| format!("cannot remove {}", path.display())),
         };
         let nodes = dev.all().filter_map(|node| dev.settings(node).ok());
-        for guard in nodes.flat_map(|settings| services::shell::guards(Path::new("/"), Some(&settings.state_dir))) {
+        for guard in nodes
+            .flat_map(|settings| services::shell::guards(Path::new("/"), Some(&settings.state_dir)))
+        {
             remove(guard, |path| services::shell::remove_guard(&path))?;
             let _ = services::shell::systemctl(&["daemon-reload"]);
         }
-        dev.all().try_for_each(|node| remove(dev.mount_dir(node), std::fs::remove_dir))?;
+        dev.all()
+            .try_for_each(|node| remove(dev.mount_dir(node), std::fs::remove_dir))?;
         remove(dev.dir.join("state"), std::fs::remove_dir_all)?;
         remove(dev.dir.join(RECORD), std::fs::remove_file)?;
         // This fails if the user has put something there, and the directory stays.
         let _ = std::fs::remove_dir(&dev.dir);
-        say!("removed {}, with all its processes, mounts and disks", dev.dir.display());
+        say!(
+            "removed {}, with all its processes, mounts and disks",
+            dev.dir.display()
+        );
         Ok(())
     }
 }
 
-/// Finds a port that is free for UDP and TCP, and keeps other local clusters from it while the directory exists. A port is also
-/// free while its daemon is down, so a link to the directory marks it.
+/// Finds a port that is free for UDP and TCP, and keeps other local clusters from it while the
+/// directory exists. A port is also free while its daemon is down, so a link to the directory marks
+/// it.
 fn reserve_port(dir: &Path) -> Outcome<SocketAddr> {
     let what = || "cannot find a port on 127.0.0.1 that is free for UDP and TCP".to_string();
-    // If the links cannot be made, the cluster still starts. It only risks that another one takes its port.
+    // If the links cannot be made, the cluster still starts. It only risks that another one takes
+    // its port.
     let _ = std::fs::create_dir_all(RESERVED_PORTS);
     let mut tries = 0;
     loop {
         tries += 1;
         let random = u16::from_ne_bytes(consensus::shell::identity::random().context(what)?);
-        let addr = SocketAddr::from(([127, 0, 0, 1], PORTS.start + random % (PORTS.end - PORTS.start)));
+        let addr = SocketAddr::from((
+            [127, 0, 0, 1],
+            PORTS.start + random % (PORTS.end - PORTS.start),
+        ));
         let link = Path::new(RESERVED_PORTS).join(addr.port().to_string());
-        let free = if link.exists() { Err(std::io::ErrorKind::AddrInUse.into()) } else { UdpSocket::bind(addr) };
+        let free = if link.exists() {
+            Err(std::io::ErrorKind::AddrInUse.into())
+        } else {
+            UdpSocket::bind(addr)
+        };
         match free.and_then(|udp| Ok((udp, TcpListener::bind(addr)?))) {
             Err(_) if tries < PORT_TRIES_MAX => {}
             Err(error) => return Err(error).context(what),

@@ -1,7 +1,8 @@
 //! Says how old the state on the given disks is, and why the cluster may have had a later one.
 //!
-//! Disks cannot prove that they are the newest: an image from last year looks like one from today. So the commands always
-//! print the epochs, and a *doubt* is a reason that the disks themselves give.
+//! Disks cannot prove that they are the newest: an image from last year looks like one from today.
+//! So the commands always print the epochs, and a *doubt* is a reason that the disks themselves
+//! give.
 
 use cluster::config::{Config, FsInfo, Member, MemberState};
 use cluster::{DiskId, Epoch, NodeId, VecMap, VecSet};
@@ -23,34 +24,62 @@ pub(super) fn describe(config: &Config, given: &VecMap<DiskId, Given>) -> Vec<St
     let disks = config.disks.keys().map(|id| {
         let state = match given.get(id) {
             None => "not given".into(),
-            Some(Given { path, epoch, has_damaged_log }) => format!(
+            Some(Given {
+                path,
+                epoch,
+                has_damaged_log,
+            }) => format!(
                 "{}, last used in {}{}",
                 path.display(),
-                epoch.map_or_else(|| "an unknown epoch".into(), |epoch| format!("epoch {}", epoch.0)),
-                if *has_damaged_log { ", with a damaged log" } else { "" }
+                epoch.map_or_else(
+                    || "an unknown epoch".into(),
+                    |epoch| format!("epoch {}", epoch.0)
+                ),
+                if *has_damaged_log {
+                    ", with a damaged log"
+                } else {
+                    ""
+                }
             ),
         };
         format!("  {}: {state}", disk_name(config, *id))
     });
-    [format!("these disks show cluster {} in epoch {}", config.name, config.epoch.0)].into_iter().chain(disks).collect()
+    [format!(
+        "these disks show cluster {} in epoch {}",
+        config.name, config.epoch.0
+    )]
+    .into_iter()
+    .chain(disks)
+    .collect()
 }
 
 /// The reasons why a file system may have acknowledged writes that the given disks lack.
 pub(super) fn doubts(config: &Config, given: &VecMap<DiskId, Given>, fs: &FsInfo) -> Vec<String> {
     let (mut doubts, mut absent) = (VecSet::new(), VecSet::new());
     for mirror in fs.mirrors.iter().filter_map(|id| config.mirrors.get(id)) {
-        let current = mirror.members.iter().filter(|copy| copy.state == MemberState::InSync);
-        let (here, elsewhere): (Vec<&Member>, Vec<&Member>) = current.partition(|copy| given.contains_key(&copy.disk));
+        let current = mirror
+            .members
+            .iter()
+            .filter(|copy| copy.state == MemberState::InSync);
+        let (here, elsewhere): (Vec<&Member>, Vec<&Member>) =
+            current.partition(|copy| given.contains_key(&copy.disk));
         absent.extend(elsewhere.iter().map(|copy| copy.disk));
         // Each current copy has all acknowledged writes, so one without a flaw is enough.
-        let flaws: Option<Vec<String>> = here.iter().map(|copy| flaw(config, copy.disk, &given[&copy.disk])).collect();
+        let flaws: Option<Vec<String>> = here
+            .iter()
+            .map(|copy| flaw(config, copy.disk, &given[&copy.disk]))
+            .collect();
         doubts.extend(flaws.into_iter().flatten());
     }
     let mut doubts = Vec::from_iter(doubts);
     if !absent.is_empty() && others_have_majority(config, given) {
-        let absent: Vec<String> = absent.into_iter().map(|disk| disk_name(config, disk)).collect();
+        let absent: Vec<String> = absent
+            .into_iter()
+            .map(|disk| disk_name(config, disk))
+            .collect();
         doubts.push(format!(
-            "the other nodes may have continued after epoch {}, so these files may be old; if you can, also name {}",
+            "the other nodes may have continued after epoch {}, so these files may be old; if you \
+             can, also name {}",
             config.epoch.0,
             absent.join(", ")
         ));
@@ -62,24 +91,39 @@ pub(super) fn doubts(config: &Config, given: &VecMap<DiskId, Given>, fs: &FsInfo
 fn flaw(config: &Config, disk: DiskId, given: &Given) -> Option<String> {
     let name = disk_name(config, disk);
     if given.has_damaged_log {
-        return Some(format!("the log of {name} is damaged, so files may lack their last changes"));
+        return Some(format!(
+            "the log of {name} is damaged, so files may lack their last changes"
+        ));
     }
     let expected = config.nodes.get(&config.node_of(disk)?)?.recovered;
     let epoch = given.epoch.filter(|epoch| *epoch < expected)?;
-    Some(format!("{name} is an old image: it ends in epoch {}, but the cluster used it in epoch {}", epoch.0, expected.0))
+    Some(format!(
+        "{name} is an old image: it ends in epoch {}, but the cluster used it in epoch {}",
+        epoch.0, expected.0
+    ))
 }
 
 /// Whether the cluster could begin an epoch that leaves no trace on the given disks.
 fn others_have_majority(config: &Config, given: &VecMap<DiskId, Given>) -> bool {
     // A node keeps voting after its disk has left the service.
-    let in_service = given.keys().filter_map(|id| config.disks.get(id)).filter(|disk| !disk.is_out());
+    let in_service = given
+        .keys()
+        .filter_map(|id| config.disks.get(id))
+        .filter(|disk| !disk.is_out());
     let witnesses: VecSet<NodeId> = in_service.map(|disk| disk.node).collect();
-    let voters = config.nodes.iter().filter(|(_, node)| node.voter).map(|(id, _)| id);
+    let voters = config
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.voter)
+        .map(|(id, _)| id);
     2 * voters.clone().filter(|id| !witnesses.contains(id)).count() > voters.count()
 }
 
 fn disk_name(config: &Config, disk: DiskId) -> String {
-    format!("disk {disk} of {}", node_name(config, config.node_of(disk).unwrap_or_default()))
+    format!(
+        "disk {disk} of {}",
+        node_name(config, config.node_of(disk).unwrap_or_default())
+    )
 }
 
 #[cfg(test)]
@@ -90,7 +134,11 @@ mod tests {
     use node::testing::three;
 
     fn given(disks: &[u32]) -> VecMap<DiskId, Given> {
-        let disk = Given { path: "/dev/sdb".into(), epoch: Some(Epoch(7)), has_damaged_log: false };
+        let disk = Given {
+            path: "/dev/sdb".into(),
+            epoch: Some(Epoch(7)),
+            has_damaged_log: false,
+        };
         disks.iter().map(|id| (DiskId(*id), disk.clone())).collect()
     }
 
@@ -115,6 +163,10 @@ mod tests {
         assert_eq!(said(&config, &disks), "");
         disks.get_mut(&DiskId(2)).unwrap().epoch = Some(Epoch(6));
         let said = said(&config, &disks);
-        assert!(said.contains("log of disk d1 of n1 is damaged") && said.contains("disk d2 of n2 is an old image"), "{said}");
+        assert!(
+            said.contains("log of disk d1 of n1 is damaged")
+                && said.contains("disk d2 of n2 is an old image"),
+            "{said}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! `fsck.pulsarfs`: checks the disks of a stopped cluster. One current copy of each mirror is enough.
+//! `fsck.pulsarfs`: checks the disks of a stopped cluster. One current copy of each mirror is
+//! enough.
 //!
 //! With `-p` or `-y` it then calls `repair`, which needs all copies.
 
@@ -42,7 +43,10 @@ pub struct FsckArgs {
 
 /// Checks the disks and returns the exit code.
 pub fn check(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
-    run(check_all(disks, args), "cancelled; the work is incomplete, so run the command again")
+    run(
+        check_all(disks, args),
+        "cancelled; the work is incomplete, so run the command again",
+    )
 }
 
 async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
@@ -52,16 +56,29 @@ async fn check_all(disks: &[PathBuf], args: &FsckArgs) -> Outcome<u8> {
     }
     // JSON readers expect only reports on the standard output.
     for line in age::describe(&disks.config, &disks.given) {
-        if args.json { eprintln!("{line}") } else { say!("{line}") }
+        if args.json {
+            eprintln!("{line}")
+        } else {
+            say!("{line}")
+        }
     }
     let (mut code, mut any) = (exit::CLEAN, false);
-    for (id, info) in disks.config.filesystems.iter().filter(|(_, f)| args.fs.as_ref().is_none_or(|name| *name == f.name)) {
+    for (id, info) in disks
+        .config
+        .filesystems
+        .iter()
+        .filter(|(_, f)| args.fs.as_ref().is_none_or(|name| *name == f.name))
+    {
         any = true;
         code |= check_one(&disks, *id, info, args).await?;
     }
     match (&args.fs, any) {
-        (Some(name), false) => Err(disks.lack(format!("there is no file system {name} on these disks"))),
-        (None, false) if is_doubtful(&disks, args) => Err(disks.lack("there is no file system on these disks".into())),
+        (Some(name), false) => {
+            Err(disks.lack(format!("there is no file system {name} on these disks")))
+        }
+        (None, false) if is_doubtful(&disks, args) => {
+            Err(disks.lack("there is no file system on these disks".into()))
+        }
         _ => Ok(code),
     }
 }
@@ -75,7 +92,9 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     let name = &info.name;
     if !info.formatted {
         if is_doubtful(disks, args) {
-            return Err(disks.lack(format!("{name}: these disks do not show the end of its mkfs")));
+            return Err(disks.lack(format!(
+                "{name}: these disks do not show the end of its mkfs"
+            )));
         }
         say!("{name}: its mkfs did not finish; there is nothing to check");
         return Ok(exit::CLEAN);
@@ -83,36 +102,59 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
     let missing = disks.missing(info);
     if !missing.is_empty() {
         let nodes = missing.into_iter().collect::<Vec<_>>().join(", ");
-        let lack = format!("{name}: the given disks have no current copy of some mirrors; add the disks of {nodes}");
+        let lack = format!(
+            "{name}: the given disks have no current copy of some mirrors; add the disks of \
+             {nodes}"
+        );
         return Err(disks.lack(lack));
     }
     let source = Arc::new(Source::new(disks, info));
-    let fs = FileSystem::open_damaged(Arc::new(Frozen::new(source.clone())), Arc::new(fs::Time::default)).await;
+    let fs = FileSystem::open_damaged(
+        Arc::new(Frozen::new(source.clone())),
+        Arc::new(fs::Time::default),
+    )
+    .await;
     let bar = Bar::default();
     let progress = &mut |text: &str, done, total| bar.show(text, done, total);
-    let found = fs.check(progress).await.context(|| name.clone()).map_err(|e| e.code(exit::OPERATIONAL))?;
+    let found = fs
+        .check(progress)
+        .await
+        .context(|| name.clone())
+        .map_err(|e| e.code(exit::OPERATIONAL))?;
     let bad = source.repairable.lock().clone();
     let mut report = report_of(name, &fs, &found).await;
-    report.lines.splice(..0, node::upkeep::repair::plan(name, &fs, &found).await);
+    report
+        .lines
+        .splice(..0, node::upkeep::repair::plan(name, &fs, &found).await);
     if let good @ 1.. = bad.values().filter(|is_good| **is_good).count() {
         report.lines.push(format!(
-            "{name}: {good} damaged copies of blocks that are good on another disk; -p repairs them, or 'pulsar scrub start' on the running cluster"
+            "{name}: {good} damaged copies of blocks that are good on another disk; -p repairs \
+             them, or 'pulsar scrub start' on the running cluster"
         ));
     }
-    let depth = if args.yes { Some(Depth::Structures) } else { args.preen.then_some(Depth::Copies) };
-    let mut advice =
-        (!found.is_sound() && !args.yes).then(|| "-y repairs the damage, if you name all disks of the cluster".to_owned());
+    let depth = if args.yes {
+        Some(Depth::Structures)
+    } else {
+        args.preen.then_some(Depth::Copies)
+    };
+    let mut advice = (!found.is_sound() && !args.yes)
+        .then(|| "-y repairs the damage, if you name all disks of the cluster".to_owned());
     let is_needed = !found.is_sound() || !bad.is_empty();
     // The check above reads the newest copy of each block. Only a repair finds outdated ones.
     if let Some(depth) = depth.filter(|_| is_needed || args.yes) {
         match WritableDisks::open(disks, id, name).await {
             Ok(writable) => {
-                report =
-                    writable.repair(depth, bad.into_keys().collect(), progress).await.map_err(|e| e.code(exit::OPERATIONAL))?
+                report = writable
+                    .repair(depth, bad.into_keys().collect(), progress)
+                    .await
+                    .map_err(|e| e.code(exit::OPERATIONAL))?
             }
             Err(_) if !is_needed => {}
             Err(why) => {
-                advice = Some(format!("nothing was changed: {why}. Start the cluster and run 'pulsar fsck {name} --repair'"))
+                advice = Some(format!(
+                    "nothing was changed: {why}. Start the cluster and run 'pulsar fsck {name} \
+                     --repair'"
+                ))
             }
         }
     }
@@ -123,9 +165,13 @@ async fn check_one(disks: &Arc<Disks>, id: FsId, info: &FsInfo, args: &FsckArgs)
         if depth.is_none() {
             report.found += doubts.len() as u64;
         }
-        report.lines.retain(|line| *line != format!("{name}: clean"));
+        report
+            .lines
+            .retain(|line| *line != format!("{name}: clean"));
         report.lines.extend(doubts);
-        report.lines.push(format!("{name}: this state may be OLD or INCOMPLETE"));
+        report
+            .lines
+            .push(format!("{name}: this state may be OLD or INCOMPLETE"));
     }
     if args.json {
         crate::show::json(&report)?;

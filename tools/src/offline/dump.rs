@@ -1,4 +1,5 @@
-//! `pulsar debug dump`: shows the labels, the copies and single blocks on the disks of a stopped cluster.
+//! `pulsar debug dump`: shows the labels, the copies and single blocks on the disks of a stopped
+//! cluster.
 
 use super::{Disks, failed, open, run};
 use cluster::ids::hex;
@@ -11,9 +12,10 @@ use std::path::PathBuf;
 /// Parses a block as messages show it (`m1:5`), or an inode number.
 pub fn parse_block(text: &str) -> Result<BlockNo, String> {
     let parsed = || match text.trim().split_once(':') {
-        Some((mirror, index)) => {
-            Some(BlockNo::new(MirrorId(mirror.trim_start_matches(['m', 'M']).parse().ok()?), index.parse().ok()?))
-        }
+        Some((mirror, index)) => Some(BlockNo::new(
+            MirrorId(mirror.trim_start_matches(['m', 'M']).parse().ok()?),
+            index.parse().ok()?,
+        )),
         None => text.trim().parse().ok().map(BlockNo::unpack),
     };
     parsed().ok_or_else(|| "write a block as m1:5, or an inode number as 'ls -i' shows it".into())
@@ -29,7 +31,10 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()
         }
         for block in blocks {
             if block.pack() == 1 {
-                return Err(failed("mounts show each root directory as inode 1; run this without --block to see its block"));
+                return Err(failed(
+                    "mounts show each root directory as inode 1; run this without --block to see \
+                     its block",
+                ));
             }
             copies(&disks, *block).await?;
         }
@@ -38,45 +43,108 @@ pub fn dump(disks: &[PathBuf], blocks: &[BlockNo], with_log: bool) -> Outcome<()
     run(work, "cancelled")
 }
 
-async fn overview(Disks { config, readers, .. }: &Disks, with_log: bool) {
+async fn overview(
+    Disks {
+        config, readers, ..
+    }: &Disks,
+    with_log: bool,
+) {
     say!("cluster {} in epoch {}", config.name, config.epoch);
     for fs in config.filesystems.values() {
         let first = fs.mirrors.first().copied().unwrap_or_default();
-        say!("file system {}: superblock {first}:0, root directory {first}:1", fs.name);
+        say!(
+            "file system {}: superblock {first}:0, root directory {first}:1",
+            fs.name
+        );
     }
     for (id, reader) in readers {
-        let Label { uuid, generation, geometry: g, tail_pos, tail_sequence, epoch, .. } = reader.lock().await.label().clone();
-        say!("disk {id} ({}): {} blocks, label {generation} of epoch {epoch}", hex(&uuid), g.blocks);
-        say!("  log at {}, bitmap at {}, tags at {}, data at {}", g.log_start, g.bitmap_start, g.tags_start, g.data_start);
-        say!("  the log begins with record {tail_sequence} at {}", g.log_start + tail_pos);
+        let Label {
+            uuid,
+            generation,
+            geometry: g,
+            tail_pos,
+            tail_sequence,
+            epoch,
+            ..
+        } = reader.lock().await.label().clone();
+        say!(
+            "disk {id} ({}): {} blocks, label {generation} of epoch {epoch}",
+            hex(&uuid),
+            g.blocks
+        );
+        say!(
+            "  log at {}, bitmap at {}, tags at {}, data at {}",
+            g.log_start,
+            g.bitmap_start,
+            g.tags_start,
+            g.data_start
+        );
+        say!(
+            "  the log begins with record {tail_sequence} at {}",
+            g.log_start + tail_pos
+        );
         if with_log {
-            reader.lock().await.describe_log(|line| say!("    {line}")).await;
+            reader
+                .lock()
+                .await
+                .describe_log(|line| say!("    {line}"))
+                .await;
         }
         for (mirror, info) in &config.mirrors {
             for copy in info.members.iter().filter(|copy| copy.disk == *id) {
-                say!("  copy of {mirror}: {} blocks at {}, {:?}", info.blocks, g.data_start + copy.base, copy.state);
+                say!(
+                    "  copy of {mirror}: {} blocks at {}, {:?}",
+                    info.blocks,
+                    g.data_start + copy.base,
+                    copy.state
+                );
             }
         }
     }
 }
 
 async fn copies(disks: &Disks, block: BlockNo) -> Outcome<()> {
-    let mirror = disks.config.mirrors.get(&block.mirror).filter(|mirror| block.index < mirror.blocks);
+    let mirror = disks
+        .config
+        .mirrors
+        .get(&block.mirror)
+        .filter(|mirror| block.index < mirror.blocks);
     let members = mirror.iter().flat_map(|mirror| &mirror.members);
-    let copies = Vec::from_iter(members.filter_map(|copy| Some((copy, disks.readers.get(&copy.disk)?))));
+    let copies =
+        Vec::from_iter(members.filter_map(|copy| Some((copy, disks.readers.get(&copy.disk)?))));
     if copies.is_empty() {
         let advice = "without --block, the command lists their copies";
-        return Err(failed(format!("these disks have no copy of block {block}; {advice}")));
+        return Err(failed(format!(
+            "these disks have no copy of block {block}; {advice}"
+        )));
     }
     for (copy, reader) in copies {
         let mut reader = reader.lock().await;
-        let place =
-            format!("{block} on {} at {}", copy.disk, reader.label().geometry.data_start + copy.base + u64::from(block.index));
-        match reader.read_run(block.mirror, copy.base, block.index, 1).await.context(|| place.clone())?.pop() {
+        let place = format!(
+            "{block} on {} at {}",
+            copy.disk,
+            reader.label().geometry.data_start + copy.base + u64::from(block.index)
+        );
+        match reader
+            .read_run(block.mirror, copy.base, block.index, 1)
+            .await
+            .context(|| place.clone())?
+            .pop()
+        {
             Some(OfflineBlock::Good { data, tag, version }) => {
-                let (owner, epoch, counter) = (BlockNo::unpack(tag.owner), version.epoch(), version.0 as u64);
-                say!("{place}: {:?}, owner {owner}, offset {}, version {epoch}.{counter}", tag.kind, tag.offset);
-                fs::upkeep::dump::describe(block, tag.kind, &data).iter().for_each(|line| say!("  {line}"));
+                let (owner, epoch, counter) = (
+                    BlockNo::unpack(tag.owner),
+                    version.epoch(),
+                    version.0 as u64,
+                );
+                say!(
+                    "{place}: {:?}, owner {owner}, offset {}, version {epoch}.{counter}",
+                    tag.kind,
+                    tag.offset
+                );
+                fs::upkeep::dump::describe(block, tag.kind, &data)
+                    .iter()
+                    .for_each(|line| say!("  {line}"));
             }
             _ => say!("{place}: damaged"),
         }

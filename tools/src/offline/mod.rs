@@ -1,8 +1,9 @@
-//! Reads the disks of a stopped or lost cluster, without its daemons. Each disk carries the configuration (see
-//! [`mirror::config_copy`]). If there are several copies of a block, the newest one wins, as it will when the cluster
-//! starts again.
+//! Reads the disks of a stopped or lost cluster, without its daemons. Each disk carries the
+//! configuration (see [`mirror::config_copy`]). If there are several copies of a block, the newest
+//! one wins, as it will when the cluster starts again.
 //!
-//! This module exposes the disks as a source of blocks for `check` and `salvage`. Only `repair` writes.
+//! This module exposes the disks as a source of blocks for `check` and `salvage`. Only `repair`
+//! writes.
 
 mod age;
 pub mod check;
@@ -46,7 +47,8 @@ struct Disks {
 struct Source {
     disks: Arc<Disks>,
     info: FsInfo,
-    /// Blocks with a damaged copy, and whether another current copy is good. At most `REPAIRABLE_MAX`.
+    /// Blocks with a damaged copy, and whether another current copy is good. At most
+    /// `REPAIRABLE_MAX`.
     repairable: parking_lot::Mutex<BTreeMap<BlockNo, bool>>,
 }
 
@@ -71,12 +73,22 @@ fn run<T>(work: impl Future<Output = Outcome<T>>, cancelled: &str) -> Outcome<T>
 impl Disks {
     /// Fails if a given disk is unusable, wholly or in part.
     fn require_usable(&self) -> Outcome<()> {
-        if self.unusable.is_empty() { Ok(()) } else { Err(failed(self.unusable.join("\n"))) }
+        if self.unusable.is_empty() {
+            Ok(())
+        } else {
+            Err(failed(self.unusable.join("\n")))
+        }
     }
 
-    /// The failure for something that these disks lack. It also names the damage that may be the cause.
+    /// The failure for something that these disks lack. It also names the damage that may be the
+    /// cause.
     fn lack(&self, what: String) -> Failure {
-        failed(self.common_doubts().chain([what]).collect::<Vec<_>>().join("\n"))
+        failed(
+            self.common_doubts()
+                .chain([what])
+                .collect::<Vec<_>>()
+                .join("\n"),
+        )
     }
 
     /// The doubts that concern all file systems, also those that the configuration does not show.
@@ -84,38 +96,67 @@ impl Disks {
         self.unusable.iter().chain(&self.config_doubt).cloned()
     }
 
-    /// The reasons why these disks may not show the last state of a file system, as lines of a report.
+    /// The reasons why these disks may not show the last state of a file system, as lines of a
+    /// report.
     fn doubts(&self, info: &FsInfo) -> Vec<String> {
-        let doubts = self.common_doubts().chain(age::doubts(&self.config, &self.given, info));
-        doubts.map(|doubt| format!("{}: {doubt}", info.name)).collect()
+        let doubts = self
+            .common_doubts()
+            .chain(age::doubts(&self.config, &self.given, info));
+        doubts
+            .map(|doubt| format!("{}: {doubt}", info.name))
+            .collect()
     }
 
-    /// The copies of a mirror on the given disks, each with its first block there. Copies that are out of date count only if
-    /// there is no current one.
+    /// The copies of a mirror on the given disks, each with its first block there. Copies that are
+    /// out of date count only if there is no current one.
     fn copies(&self, mirror: MirrorId) -> Vec<(&Mutex<DiskReader>, u64)> {
-        let members = self.config.mirrors.get(&mirror).map(|m| m.members.as_slice()).unwrap_or_default();
+        let members = self
+            .config
+            .mirrors
+            .get(&mirror)
+            .map(|m| m.members.as_slice())
+            .unwrap_or_default();
         let is_current = self.has_current(mirror);
-        let members = members.iter().filter(|m| !is_current || m.state == MemberState::InSync);
-        members.filter_map(|m| Some((self.readers.get(&m.disk)?, m.base))).collect()
+        let members = members
+            .iter()
+            .filter(|m| !is_current || m.state == MemberState::InSync);
+        members
+            .filter_map(|m| Some((self.readers.get(&m.disk)?, m.base)))
+            .collect()
     }
 
     fn has_current(&self, mirror: MirrorId) -> bool {
-        let members = self.config.mirrors.get(&mirror).map(|m| m.members.as_slice()).unwrap_or_default();
-        members.iter().any(|m| m.state == MemberState::InSync && self.readers.contains_key(&m.disk))
+        let members = self
+            .config
+            .mirrors
+            .get(&mirror)
+            .map(|m| m.members.as_slice())
+            .unwrap_or_default();
+        members
+            .iter()
+            .any(|m| m.state == MemberState::InSync && self.readers.contains_key(&m.disk))
     }
 
     /// The nodes whose disks would complete a current copy of every mirror.
     fn missing(&self, info: &FsInfo) -> BTreeSet<String> {
         let lost = info.mirrors.iter().filter(|m| !self.has_current(**m));
-        let members = lost.filter_map(|m| self.config.mirrors.get(m)).flat_map(|m| &m.members);
-        let nodes = members.filter(|m| m.state == MemberState::InSync).filter_map(|m| self.config.node_of(m.disk));
+        let members = lost
+            .filter_map(|m| self.config.mirrors.get(m))
+            .flat_map(|m| &m.members);
+        let nodes = members
+            .filter(|m| m.state == MemberState::InSync)
+            .filter_map(|m| self.config.node_of(m.disk));
         nodes.map(|n| node_name(&self.config, n)).collect()
     }
 }
 
 impl Source {
     fn new(disks: &Arc<Disks>, info: &FsInfo) -> Source {
-        Source { disks: disks.clone(), info: info.clone(), repairable: parking_lot::Mutex::default() }
+        Source {
+            disks: disks.clone(),
+            info: info.clone(),
+            repairable: parking_lot::Mutex::default(),
+        }
     }
 
     /// Reads neighbouring blocks, each from the copy with its newest version.
@@ -127,13 +168,20 @@ impl Source {
         let mut best: Vec<Option<(Version, Tag, Bytes)>> = vec![None; count as usize];
         let mut damaged = vec![0; count as usize];
         for (reader, base) in self.disks.copies(first.mirror) {
-            let Ok(found) = reader.lock().await.read_run(first.mirror, base, first.index, count).await else {
+            let Ok(found) = reader
+                .lock()
+                .await
+                .read_run(first.mirror, base, first.index, count)
+                .await
+            else {
                 damaged.iter_mut().for_each(|damaged| *damaged += 1);
                 continue;
             };
             for ((best, damaged), found) in best.iter_mut().zip(&mut damaged).zip(found) {
                 match found {
-                    OfflineBlock::Good { data, tag, version } if best.as_ref().is_none_or(|(v, ..)| *v < version) => {
+                    OfflineBlock::Good { data, tag, version }
+                        if best.as_ref().is_none_or(|(v, ..)| *v < version) =>
+                    {
                         *best = Some((version, tag, data));
                     }
                     OfflineBlock::Good { .. } => {}
@@ -142,22 +190,35 @@ impl Source {
             }
         }
         let mut repairable = self.repairable.lock();
-        let found = best.iter().zip(damaged).zip(first.index..).filter(|((_, damaged), _)| *damaged > 0);
+        let found = best
+            .iter()
+            .zip(damaged)
+            .zip(first.index..)
+            .filter(|((_, damaged), _)| *damaged > 0);
         let free_space = REPAIRABLE_MAX - repairable.len();
-        repairable.extend(found.take(free_space).map(|((best, _), index)| (BlockNo::new(first.mirror, index), best.is_some())));
+        repairable.extend(
+            found
+                .take(free_space)
+                .map(|((best, _), index)| (BlockNo::new(first.mirror, index), best.is_some())),
+        );
         let checked = best.into_iter().zip(first.index..).map(|(best, index)| {
             let block = BlockNo::new(first.mirror, index);
-            best.ok_or(DiskError::Corrupt(block)).map(|(version, tag, data)| sld::BlockRead { data, tag, version })
+            best.ok_or(DiskError::Corrupt(block))
+                .map(|(version, tag, data)| sld::BlockRead { data, tag, version })
         });
         checked.collect()
     }
 }
 
 impl BlockSource for Source {
-    fn stored<'a>(&'a self, blocks: &'a [BlockNo]) -> BoxFuture<'a, Result<Vec<sld::BlockRead>, DiskError>> {
+    fn stored<'a>(
+        &'a self,
+        blocks: &'a [BlockNo],
+    ) -> BoxFuture<'a, Result<Vec<sld::BlockRead>, DiskError>> {
         Box::pin(async move {
-            let runs: Vec<&[BlockNo]> =
-                blocks.chunk_by(|a, b| a.mirror == b.mirror && a.index.checked_add(1) == Some(b.index)).collect();
+            let runs: Vec<&[BlockNo]> = blocks
+                .chunk_by(|a, b| a.mirror == b.mirror && a.index.checked_add(1) == Some(b.index))
+                .collect();
             let mut stored = Vec::with_capacity(blocks.len());
             for run in runs {
                 stored.extend(self.read_run(run[0], run.len() as u32).await?);
@@ -168,11 +229,18 @@ impl BlockSource for Source {
 
     fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'_, Result<Vec<Tag>, DiskError>> {
         Box::pin(async move {
-            let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
+            let size = self
+                .disks
+                .config
+                .mirrors
+                .get(&first.mirror)
+                .map_or(0, |m| m.blocks);
             let count = count.min(size.saturating_sub(first.index));
             let mut best: Vec<Option<(Tag, Version)>> = vec![None; count as usize];
             for (reader, base) in self.disks.copies(first.mirror) {
-                let Ok(found) = reader.lock().await.tags(base, first.index, count).await else { continue };
+                let Ok(found) = reader.lock().await.tags(base, first.index, count).await else {
+                    continue;
+                };
                 for (best, found) in best.iter_mut().zip(found) {
                     if let Some((_, version)) = found
                         && best.is_none_or(|(_, v)| v < version)
@@ -181,13 +249,20 @@ impl BlockSource for Source {
                     }
                 }
             }
-            best.into_iter().map(|tag| tag.map(|(t, _)| t).ok_or(DiskError::Corrupt(first))).collect()
+            best.into_iter()
+                .map(|tag| tag.map(|(t, _)| t).ok_or(DiskError::Corrupt(first)))
+                .collect()
         })
     }
 
     fn skip_empty(&self, first: BlockNo) -> BoxFuture<'_, BlockNo> {
         Box::pin(async move {
-            let size = self.disks.config.mirrors.get(&first.mirror).map_or(0, |m| m.blocks);
+            let size = self
+                .disks
+                .config
+                .mirrors
+                .get(&first.mirror)
+                .map_or(0, |m| m.blocks);
             let mut next = size.max(first.index);
             for (reader, base) in self.disks.copies(first.mirror) {
                 next = reader.lock().await.skip_unwritten(base, first.index..next);
@@ -197,7 +272,12 @@ impl BlockSource for Source {
     }
 
     fn mirrors(&self) -> Vec<(MirrorId, u32)> {
-        let sizes = self.info.mirrors.iter().map(|id| (*id, self.disks.config.mirrors.get(id).map_or(0, |m| m.blocks)));
+        let sizes = self.info.mirrors.iter().map(|id| {
+            (
+                *id,
+                self.disks.config.mirrors.get(id).map_or(0, |m| m.blocks),
+            )
+        });
         sizes.collect()
     }
 }

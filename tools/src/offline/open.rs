@@ -1,7 +1,7 @@
 //! Opens the given disks for reading, and finds the newest configuration on them.
 //!
-//! Invariant: damage on one disk never hides the others. Only the user's mistakes end the command: a wrong path, a disk in
-//! use, or disks of two clusters.
+//! Invariant: damage on one disk never hides the others. Only the user's mistakes end the command:
+//! a wrong path, a disk in use, or disks of two clusters.
 
 use super::age::Given;
 use super::{Disks, failed};
@@ -27,9 +27,15 @@ struct Carried {
 }
 
 impl Carried {
-    /// A later configuration ranks higher. Older programs also add file systems and mirrors within a revision.
+    /// A later configuration ranks higher. Older programs also add file systems and mirrors within
+    /// a revision.
     fn rank(&self) -> impl Ord + use<> {
-        (self.config.rank(), self.config.next.fs, self.config.next.mirror, self.is_certain)
+        (
+            self.config.rank(),
+            self.config.next.fs,
+            self.config.next.mirror,
+            self.is_certain,
+        )
     }
 }
 
@@ -47,26 +53,44 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
         };
         if let Err(e @ OpenError::Shrunk { expected, .. }) = read_label(&*device).await {
             unusable.push(about(&e));
-            device = Arc::new(CutOff { device, blocks: expected });
+            device = Arc::new(CutOff {
+                device,
+                blocks: expected,
+            });
         }
         let reader = match DiskReader::open(device.clone(), None).await {
             Ok(reader) => reader,
             Err(e) => {
                 // The usual advice for a disk without a label would erase it.
-                let no_label = matches!(e, OpenError::NotPulsar).then(|| about(&"not a Pulsar disk (no label found)"));
+                let no_label = matches!(e, OpenError::NotPulsar)
+                    .then(|| about(&"not a Pulsar disk (no label found)"));
                 unusable.push(no_label.unwrap_or_else(|| about(&e)));
                 continue;
             }
         };
         let copies = config_copy::read_both(&*device).await;
         let is_certain = copies.iter().all(Result::is_ok);
-        if let Some((_, config)) = copies.into_iter().flatten().flatten().max_by_key(|(number, _)| *number) {
-            if let Some(other) = newest.as_ref().filter(|other| other.config.cluster != config.cluster) {
+        if let Some((_, config)) = copies
+            .into_iter()
+            .flatten()
+            .flatten()
+            .max_by_key(|(number, _)| *number)
+        {
+            if let Some(other) = newest
+                .as_ref()
+                .filter(|other| other.config.cluster != config.cluster)
+            {
                 let (path, own, other) = (path.display(), &config.name, &other.config.name);
-                let text = format!("disk {path} belongs to cluster {own}, the others to {other}; name only disks of one cluster");
+                let text = format!(
+                    "disk {path} belongs to cluster {own}, the others to {other}; name only disks \
+                     of one cluster"
+                );
                 return Err(failed(text));
             }
-            newest = newest.into_iter().chain([Carried { config, is_certain }]).max_by_key(Carried::rank);
+            newest = newest
+                .into_iter()
+                .chain([Carried { config, is_certain }])
+                .max_by_key(Carried::rank);
         }
         opened.push((path.clone(), reader));
     }
@@ -74,43 +98,94 @@ pub(super) async fn open(paths: &[PathBuf]) -> Outcome<Disks> {
         Some(newest) => Ok(assemble(newest, opened, unusable)),
         None if opened.is_empty() => Err(failed(unusable.join("\n"))),
         None => {
-            unusable.push("none of these disks holds a readable copy of the cluster's configuration; name further disks".into());
+            unusable.push(
+                "none of these disks holds a readable copy of the cluster's configuration; name \
+                 further disks"
+                    .into(),
+            );
             Err(failed(unusable.join("\n")))
         }
     }
 }
 
 /// Gives each disk its place in the configuration.
-fn assemble(Carried { config, is_certain }: Carried, mut opened: Vec<(PathBuf, DiskReader)>, unusable: Vec<String>) -> Disks {
-    let own = opened.iter().map(|(_, reader)| reader.label()).filter(|label| label.cluster == config.cluster);
-    let has_unknown_mirror = own.clone().any(|label| label.newest.0 >= config.next.mirror);
-    let config_doubt = match own.map(|label| label.epoch).max().filter(|epoch| *epoch > config.epoch) {
-        Some(epoch) => Some(format!("a disk was used in epoch {}, but no disk has the configuration of that epoch", epoch.0)),
-        None if has_unknown_mirror => {
-            Some("a disk has a new mirror that no copy of the configuration knows; start the cluster once".into())
-        }
-        None => (!is_certain).then(|| "a copy of the configuration is damaged, and it may have been the newest one".into()),
+fn assemble(
+    Carried { config, is_certain }: Carried,
+    mut opened: Vec<(PathBuf, DiskReader)>,
+    unusable: Vec<String>,
+) -> Disks {
+    let own = opened
+        .iter()
+        .map(|(_, reader)| reader.label())
+        .filter(|label| label.cluster == config.cluster);
+    let has_unknown_mirror = own
+        .clone()
+        .any(|label| label.newest.0 >= config.next.mirror);
+    let config_doubt = match own
+        .map(|label| label.epoch)
+        .max()
+        .filter(|epoch| *epoch > config.epoch)
+    {
+        Some(epoch) => Some(format!(
+            "a disk was used in epoch {}, but no disk has the configuration of that epoch",
+            epoch.0
+        )),
+        None if has_unknown_mirror => Some(
+            "a disk has a new mirror that no copy of the configuration knows; start the cluster \
+             once"
+                .into(),
+        ),
+        None => (!is_certain).then(|| {
+            "a copy of the configuration is damaged, and it may have been the newest one".into()
+        }),
     };
     // Of two images of one disk, the later one counts.
     opened.sort_by_key(|(_, reader)| std::cmp::Reverse(reader.label().generation));
     let (mut readers, mut given) = (VecMap::new(), VecMap::new());
     for (path, reader) in opened {
-        match config.disks.iter().find(|(_, disk)| disk.uuid == reader.label().uuid) {
-            Some((id, _)) if given.contains_key(id) => eprintln!("{} is disk {id} again, and no newer; skipped", path.display()),
+        match config
+            .disks
+            .iter()
+            .find(|(_, disk)| disk.uuid == reader.label().uuid)
+        {
+            Some((id, _)) if given.contains_key(id) => eprintln!(
+                "{} is disk {id} again, and no newer; skipped",
+                path.display()
+            ),
             Some((id, _)) => {
                 let epoch = Some(reader.label().epoch).filter(|epoch| *epoch != Epoch(0));
-                given.insert(*id, Given { path, epoch, has_damaged_log: reader.is_doubtful() });
+                given.insert(
+                    *id,
+                    Given {
+                        path,
+                        epoch,
+                        has_damaged_log: reader.is_doubtful(),
+                    },
+                );
                 readers.insert(*id, Mutex::new(reader));
             }
-            None => eprintln!("{} is not (yet) a disk of cluster {}; skipped", path.display(), config.name),
+            None => eprintln!(
+                "{} is not (yet) a disk of cluster {}; skipped",
+                path.display(),
+                config.name
+            ),
         }
     }
-    Disks { config, readers, given, unusable, config_doubt }
+    Disks {
+        config,
+        readers,
+        given,
+        unusable,
+        config_doubt,
+    }
 }
 
 fn is_mistake(error: &io::Error) -> bool {
     use ErrorKind::{InvalidInput, NotADirectory, NotFound, PermissionDenied, ResourceBusy};
-    matches!(error.kind(), InvalidInput | NotADirectory | NotFound | PermissionDenied | ResourceBusy)
+    matches!(
+        error.kind(),
+        InvalidInput | NotADirectory | NotFound | PermissionDenied | ResourceBusy
+    )
 }
 
 /// Opens a disk that no daemon uses. This needs no write access.
@@ -118,12 +193,22 @@ fn open_unused(path: &Path) -> io::Result<FileDevice> {
     let device = FileDevice::open_read_only(path)?;
     // A daemon locks a file, and opens a block device exclusively.
     let is_busy = if path.is_file() {
-        matches!(Flock::lock(File::open(path)?, FlockArg::LockSharedNonblock), Err((_, nix::errno::Errno::EWOULDBLOCK)))
+        matches!(
+            Flock::lock(File::open(path)?, FlockArg::LockSharedNonblock),
+            Err((_, nix::errno::Errno::EWOULDBLOCK))
+        )
     } else {
-        File::options().read(true).custom_flags(nix::libc::O_EXCL).open(path).is_err_and(|e| e.kind() == ErrorKind::ResourceBusy)
+        File::options()
+            .read(true)
+            .custom_flags(nix::libc::O_EXCL)
+            .open(path)
+            .is_err_and(|e| e.kind() == ErrorKind::ResourceBusy)
     };
     if is_busy {
-        return Err(io::Error::new(ErrorKind::ResourceBusy, "it is in use (mounted, or opened by another program)"));
+        return Err(io::Error::new(
+            ErrorKind::ResourceBusy,
+            "it is in use (mounted, or opened by another program)",
+        ));
     }
     Ok(device)
 }

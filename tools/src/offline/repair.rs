@@ -1,8 +1,10 @@
 //! `fsck.pulsarfs -p` and `-y`: repairs a file system on the disks of a stopped cluster.
 //!
-//! The real layers run on a [`Solo`] cluster. So each change reaches all copies through their logs, in the usual order.
+//! The real layers run on a [`Solo`] cluster. So each change reaches all copies through their logs,
+//! in the usual order.
 //!
-//! Invariant: it writes only if it has all copies, and no daemon can hold any block of them in its cache.
+//! Invariant: it writes only if it has all copies, and no daemon can hold any block of them in its
+//! cache.
 
 use super::Disks;
 use super::age::Given;
@@ -38,24 +40,47 @@ pub(super) enum Depth {
 /// Refuses unless disks whose labels have these epochs allow a repair.
 fn require_all(config: &Config, fs: FsId, given: &VecMap<DiskId, Epoch>) -> Outcome<()> {
     let refuse = |why: String| Err(Failure::new(why));
-    for copy in config.mirrors.values().filter(|mirror| mirror.fs == fs).flat_map(|mirror| &mirror.members) {
+    for copy in config
+        .mirrors
+        .values()
+        .filter(|mirror| mirror.fs == fs)
+        .flat_map(|mirror| &mirror.members)
+    {
         let node = config.node_of(copy.disk).unwrap_or_default();
         let disk = format!("disk {} of {}", copy.disk, node_name(config, node));
-        let Some(epoch) = given.get(&copy.disk) else { return refuse(format!("a repair also needs {disk}")) };
+        let Some(epoch) = given.get(&copy.disk) else {
+            return refuse(format!("a repair also needs {disk}"));
+        };
         let oldest = match copy.state {
-            MemberState::InSync => config.nodes.get(&node).map_or(Epoch(0), |node| node.recovered),
+            MemberState::InSync => config
+                .nodes
+                .get(&node)
+                .map_or(Epoch(0), |node| node.recovered),
             MemberState::Stale { since } | MemberState::Syncing { since } => since,
         };
-        if config.disks.get(&copy.disk).is_some_and(|disk| disk.health == DiskHealth::Failed) {
+        if config
+            .disks
+            .get(&copy.disk)
+            .is_some_and(|disk| disk.health == DiskHealth::Failed)
+        {
             return refuse(format!("{disk} has failed"));
         }
         if !(oldest.max(Epoch(1))..=config.epoch).contains(epoch) {
-            return refuse(format!("{disk} is older or newer than the configuration on the disks"));
+            return refuse(format!(
+                "{disk} is older or newer than the configuration on the disks"
+            ));
         }
     }
-    let stopped: VecSet<_> = given.keys().filter(|disk| config.serves(**disk)).filter_map(|disk| config.node_of(*disk)).collect();
+    let stopped: VecSet<_> = given
+        .keys()
+        .filter(|disk| config.serves(**disk))
+        .filter_map(|disk| config.node_of(*disk))
+        .collect();
     match config.up().difference(&stopped).next() {
-        Some(node) => refuse(format!("node {} may still run, since none of these disks is its own", node_name(config, *node))),
+        Some(node) => refuse(format!(
+            "node {} may still run, since none of these disks is its own",
+            node_name(config, *node)
+        )),
         None => Ok(()),
     }
 }
@@ -83,23 +108,54 @@ impl WritableDisks {
             epochs.insert(*disk, reader.label().epoch);
         }
         require_all(config, id, &epochs)?;
-        let (options, mut open) = (MirrorOptions { is_offline: true, ..MirrorOptions::default() }, Vec::new());
-        let copies = config.mirrors.values().filter(|mirror| mirror.fs == id).flat_map(|mirror| &mirror.members);
-        for (disk, Given { path, .. }) in disks.given.iter().filter(|(disk, _)| copies.clone().any(|copy| copy.disk == **disk)) {
+        let (options, mut open) = (
+            MirrorOptions {
+                is_offline: true,
+                ..MirrorOptions::default()
+            },
+            Vec::new(),
+        );
+        let copies = config
+            .mirrors
+            .values()
+            .filter(|mirror| mirror.fs == id)
+            .flat_map(|mirror| &mirror.members);
+        for (disk, Given { path, .. }) in disks
+            .given
+            .iter()
+            .filter(|(disk, _)| copies.clone().any(|copy| copy.disk == **disk))
+        {
             let what = || format!("disk {}", path.display());
-            let opened = OpenDisk::open(Arc::new(prepare::open(path).await?), config.cluster, options).await.context(what)?;
+            let opened = OpenDisk::open(
+                Arc::new(prepare::open(path).await?),
+                config.cluster,
+                options,
+            )
+            .await
+            .context(what)?;
             epochs.insert(*disk, opened.epoch());
             open.push((*disk, opened));
         }
         // A daemon may have run since the check.
         require_all(config, id, &epochs)?;
         let cluster = Solo::new(config, id, Incarnation(wall_ns()));
-        let mirror = Mirror::start_open(cluster.clone(), open, options).context(|| "cannot open the disks".into())?;
-        Ok(WritableDisks { name: name.into(), id, cluster, mirror })
+        let mirror = Mirror::start_open(cluster.clone(), open, options)
+            .context(|| "cannot open the disks".into())?;
+        Ok(WritableDisks {
+            name: name.into(),
+            id,
+            cluster,
+            mirror,
+        })
     }
 
     /// Repairs the file system, and closes the disks. `bad` lists blocks with a damaged copy.
-    pub(super) async fn repair(self, depth: Depth, bad: BTreeSet<BlockNo>, progress: Progress<'_>) -> Outcome<TaskReport> {
+    pub(super) async fn repair(
+        self,
+        depth: Depth,
+        bad: BTreeSet<BlockNo>,
+        progress: Progress<'_>,
+    ) -> Outcome<TaskReport> {
         let done = tokio::select! {
             biased;
             () = self.cluster.failure() => Err(Failure::new(format!("cannot repair {}: a disk has failed; see 'dmesg'", self.name))),
@@ -109,11 +165,29 @@ impl WritableDisks {
         done
     }
 
-    async fn work(&self, depth: Depth, bad: BTreeSet<BlockNo>, progress: Progress<'_>) -> Result<TaskReport, fs::FsError> {
+    async fn work(
+        &self,
+        depth: Depth,
+        bad: BTreeSet<BlockNo>,
+        progress: Progress<'_>,
+    ) -> Result<TaskReport, fs::FsError> {
         let mut most = 0;
-        let sld = Sld::start(self.cluster.clone(), self.mirror.mirrors(), sld::Options::default());
-        while tokio::time::timeout(TELL_EVERY, self.cluster.in_sync()).await.is_err() {
-            let resyncs = self.mirror.status().disks.into_iter().flat_map(|disk| disk.copies).filter_map(|copy| copy.resync);
+        let sld = Sld::start(
+            self.cluster.clone(),
+            self.mirror.mirrors(),
+            sld::Options::default(),
+        );
+        while tokio::time::timeout(TELL_EVERY, self.cluster.in_sync())
+            .await
+            .is_err()
+        {
+            let resyncs = self
+                .mirror
+                .status()
+                .disks
+                .into_iter()
+                .flat_map(|disk| disk.copies)
+                .filter_map(|copy| copy.resync);
             let left: u64 = resyncs.map(|resync| resync.blocks - resync.scanned).sum();
             most = most.max(left);
             progress("updating stale copies", most - left, most);
@@ -122,15 +196,31 @@ impl WritableDisks {
             progress("replacing damaged copies", done, bad.len() as u64);
             self.mirror.scrub_block(*block).await;
         }
-        let fs = FileSystem::mount(Arc::new(sld.disk(self.id)), Arc::new(|| time(wall_ns()))).await?;
+        let fs =
+            FileSystem::mount(Arc::new(sld.disk(self.id)), Arc::new(|| time(wall_ns()))).await?;
         let found = fs.check(progress).await?;
         let mut report = match depth {
-            Depth::Copies => report_of(&self.name, &fs, &fs.take_from_copies(found, progress).await?).await,
-            Depth::Structures => node::upkeep::repair::repair(&self.name, &fs, found, &|| true, progress).await?,
+            Depth::Copies => {
+                report_of(
+                    &self.name,
+                    &fs,
+                    &fs.take_from_copies(found, progress).await?,
+                )
+                .await
+            }
+            Depth::Structures => {
+                node::upkeep::repair::repair(&self.name, &fs, found, &|| true, progress).await?
+            }
         };
         sld.shutdown().await?;
         if let copies @ 1.. = self.mirror.status().repaired {
-            report.lines.insert(0, format!("{}: bad copies of blocks replaced with good ones: {copies}", self.name));
+            report.lines.insert(
+                0,
+                format!(
+                    "{}: bad copies of blocks replaced with good ones: {copies}",
+                    self.name
+                ),
+            );
             report.repaired += copies;
         }
         Ok(report)
@@ -147,17 +237,31 @@ mod tests {
     fn repairs_need_all_disks_and_no_daemon() {
         let mut config = node::testing::three();
         config.epoch = Epoch(9);
-        config.nodes.values_mut().for_each(|node| node.recovered = Epoch(8));
+        config
+            .nodes
+            .values_mut()
+            .for_each(|node| node.recovered = Epoch(8));
         let refusal = |config: &Config, epochs: &[u64]| {
-            let given = (1..).map(DiskId).zip(epochs.iter().copied().map(Epoch)).collect();
-            require_all(config, FsId(1), &given).map_or_else(|failure| failure.message, |()| String::new())
+            let given = (1..)
+                .map(DiskId)
+                .zip(epochs.iter().copied().map(Epoch))
+                .collect();
+            require_all(config, FsId(1), &given)
+                .map_or_else(|failure| failure.message, |()| String::new())
         };
         assert_eq!(refusal(&config, &[8, 9, 9]), "");
         assert!(refusal(&config, &[9]).contains("also needs disk"));
         assert!(
-            refusal(&config, &[9, 7, 9]).contains("older or newer") && refusal(&config, &[9, 10, 9]).contains("older or newer")
+            refusal(&config, &[9, 7, 9]).contains("older or newer")
+                && refusal(&config, &[9, 10, 9]).contains("older or newer")
         );
-        config.nodes.insert(NodeId(4), NodeInfo { up: true, ..NodeInfo::default() });
+        config.nodes.insert(
+            NodeId(4),
+            NodeInfo {
+                up: true,
+                ..NodeInfo::default()
+            },
+        );
         assert!(refusal(&config, &[9, 9, 9]).contains("may still run"));
     }
 }

@@ -1,12 +1,14 @@
-//! `pulsar salvage`: copies the files out of the disks of a stopped or lost cluster. It needs no daemon, no keys and no majority,
-//! and it continues past damage.
+//! `pulsar salvage`: copies the files out of the disks of a stopped or lost cluster. It needs no
+//! daemon, no keys and no majority, and it continues past damage.
 //!
-//! First it copies everything reachable from the root. Then it looks for inodes that a damaged directory has made unreachable.
-//! These inodes still record their parent directories, and usually their names.
+//! First it copies everything reachable from the root. Then it looks for inodes that a damaged
+//! directory has made unreachable. These inodes still record their parent directories, and usually
+//! their names.
 //!
 //! Invariants:
 //! - It writes only below a directory that it has created, and never to the disks.
-//! - It reports success only if it has no doubt, and the copies are durable. People erase the old disks after that.
+//! - It reports success only if it has no doubt, and the copies are durable. People erase the old
+//!   disks after that.
 
 use super::{Disks, Source, age, failed, open, run};
 use bytes::Bytes;
@@ -41,7 +43,8 @@ pub struct What {
     /// Disks (devices or files) of the cluster; one good copy of the data is enough
     #[arg(required = true)]
     pub disks: Vec<PathBuf>,
-    /// Directory for the copies, on another file system with enough space. Each file system gets a directory in it
+    /// Directory for the copies, on another file system with enough space. Each file system gets a
+    /// directory in it
     #[arg(long, value_name = "DIR")]
     pub to: PathBuf,
     /// Copy only this file system [default: all]
@@ -57,7 +60,8 @@ pub type Tell = dyn Fn(u64, u64) + Send + Sync;
 
 /// Bytes that are copied at a time.
 const PIECE: u32 = 1 << 20;
-/// The search for the rest of a file ends after this many bytes of which nothing is known. They may be a hole.
+/// The search for the rest of a file ends after this many bytes of which nothing is known. They may
+/// be a hole.
 const UNKNOWN_MAX: u64 = 1 << 40;
 /// Names that are listed at a time.
 const BATCH: usize = 1000;
@@ -70,26 +74,46 @@ const LOST: &str = "lost+found";
 
 /// Copies the files. Returns whether everything could be copied.
 pub fn salvage(what: &What, tell: &Tell) -> Outcome<bool> {
-    run(salvage_all(what, tell), "cancelled; the copies are incomplete")
+    run(
+        salvage_all(what, tell),
+        "cancelled; the copies are incomplete",
+    )
 }
 
 async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
     let disks = Arc::new(open(&what.disks).await?);
-    age::describe(&disks.config, &disks.given).iter().for_each(|line| say!("{line}"));
-    let wanted = |(_, info): &(&FsId, &FsInfo)| info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name);
-    let mut systems = Vec::from_iter(disks.config.filesystems.iter().filter(wanted).map(|(id, info)| (*id, info)));
+    age::describe(&disks.config, &disks.given)
+        .iter()
+        .for_each(|line| say!("{line}"));
+    let wanted = |(_, info): &(&FsId, &FsInfo)| {
+        info.formatted && what.fs.as_ref().is_none_or(|name| *name == info.name)
+    };
+    let mut systems = Vec::from_iter(
+        disks
+            .config
+            .filesystems
+            .iter()
+            .filter(wanted)
+            .map(|(id, info)| (*id, info)),
+    );
     if systems.is_empty() {
         return Err(disks.lack(match &what.fs {
             Some(name) => format!("there is no file system {name} on these disks"),
             None => "there is no file system on these disks".into(),
         }));
     }
-    let snapshot_in = |id| what.snapshot.as_ref().and_then(|name| disks.config.snapshots_of(id).named(name));
+    let snapshot_in = |id| {
+        what.snapshot
+            .as_ref()
+            .and_then(|name| disks.config.snapshots_of(id).named(name))
+    };
     if let Some(name) = &what.snapshot {
         let known = list_snapshots(&disks, &systems);
         systems.retain(|(id, _)| snapshot_in(*id).is_some());
         if systems.is_empty() {
-            return Err(disks.lack(format!("there is no snapshot {name} on these disks; they have {known}")));
+            return Err(disks.lack(format!(
+                "there is no snapshot {name} on these disks; they have {known}"
+            )));
         }
     }
     std::fs::create_dir_all(&what.to).context(|| format!("cannot create {}", what.to.display()))?;
@@ -98,7 +122,10 @@ async fn salvage_all(what: &What, tell: &Tell) -> Outcome<bool> {
         let top = what.to.join(&info.name);
         match std::fs::create_dir(&top) {
             Err(e) if exists(&e) => {
-                return Err(failed(format!("{} exists; remove it, or name another directory with --to", top.display())));
+                return Err(failed(format!(
+                    "{} exists; remove it, or name another directory with --to",
+                    top.display()
+                )));
             }
             made => made.context(|| format!("cannot create {}", top.display()))?,
         }
@@ -118,7 +145,9 @@ fn list_snapshots(disks: &Disks, systems: &[(FsId, &FsInfo)]) -> String {
         let shown = disks.config.snapshots_of(*id).shown();
         shown.map(move |snapshot| format!("{} (of {})", snapshot.title.name, info.name))
     });
-    Some(Vec::from_iter(names).join(", ")).filter(|list| !list.is_empty()).unwrap_or_else(|| "none".into())
+    Some(Vec::from_iter(names).join(", "))
+        .filter(|list| !list.is_empty())
+        .unwrap_or_else(|| "none".into())
 }
 
 async fn salvage_one(
@@ -133,7 +162,8 @@ async fn salvage_one(
     if !missing.is_empty() {
         let nodes = missing.iter().cloned().collect::<Vec<_>>().join(", ");
         say!(
-            "{name}: some data has no current copy on these disks; older copies are used if there are any. {nodes} had current ones"
+            "{name}: some data has no current copy on these disks; older copies are used if there \
+             are any. {nodes} had current ones"
         );
     }
     let doubts = disks.doubts(info);
@@ -146,7 +176,8 @@ async fn salvage_one(
         name: name.clone(),
         top,
         is_root: nix::unistd::geteuid().is_root(),
-        flushes_each: fstatfs(&target).is_ok_and(|target| target.filesystem_type() == FUSE_SUPER_MAGIC),
+        flushes_each: fstatfs(&target)
+            .is_ok_and(|target| target.filesystem_type() == FUSE_SUPER_MAGIC),
         newest: Time::default(),
         places: BTreeMap::new(),
         directories: Vec::new(),
@@ -172,8 +203,18 @@ async fn salvage_one(
     work.copy_unreached(inodes).await?;
     let directories = work.directories.len();
     work.finish_directories().await?;
-    nix::unistd::syncfs(&target).context(|| format!("cannot flush {}; the copies are incomplete", work.top.display()))?;
-    say!("{name}: {} files and {directories} directories copied to {}, {}", work.files, work.top.display(), human(work.bytes));
+    nix::unistd::syncfs(&target).context(|| {
+        format!(
+            "cannot flush {}; the copies are incomplete",
+            work.top.display()
+        )
+    })?;
+    say!(
+        "{name}: {} files and {directories} directories copied to {}, {}",
+        work.files,
+        work.top.display(),
+        human(work.bytes)
+    );
     if let Some(time) = show_time(work.newest) {
         say!("{name}: the newest change in these files was made at {time}");
     }
@@ -185,7 +226,9 @@ async fn salvage_one(
 
 /// A time as a date. Returns `None` outside the years 1970 to 9999.
 fn show_time(time: Time) -> Option<String> {
-    let seconds = u64::try_from(time.seconds).ok().filter(|seconds| (1..YEAR_10000).contains(seconds))?;
+    let seconds = u64::try_from(time.seconds)
+        .ok()
+        .filter(|seconds| (1..YEAR_10000).contains(seconds))?;
     Some(humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string())
 }
 
@@ -230,7 +273,11 @@ impl Salvage<'_> {
     fn problem(&mut self, path: &Path, what: &str) {
         self.problems += 1;
         let path = path.strip_prefix(&self.top).unwrap_or(path);
-        say!("{}: {}: {what}", self.name, show_path(path.as_os_str().as_bytes()));
+        say!(
+            "{}: {}: {what}",
+            self.name,
+            show_path(path.as_os_str().as_bytes())
+        );
     }
 
     /// Counts the blocks to copy, and finds all inodes.
@@ -248,7 +295,11 @@ impl Salvage<'_> {
                     Err(_) => {
                         let mut tags = Vec::new();
                         for i in index..index + count {
-                            let one = disk.tags(BlockNo::new(mirror, i), 1).await.ok().and_then(|mut tags| tags.pop());
+                            let one = disk
+                                .tags(BlockNo::new(mirror, i), 1)
+                                .await
+                                .ok()
+                                .and_then(|mut tags| tags.pop());
                             tags.push(one.unwrap_or_default());
                         }
                         tags
@@ -261,17 +312,26 @@ impl Salvage<'_> {
                         inodes.insert(Ino(BlockNo::new(mirror, i).pack()));
                     }
                 }
-                index = disk.skip_empty(BlockNo::new(mirror, index + count)).await.index;
+                index = disk
+                    .skip_empty(BlockNo::new(mirror, index + count))
+                    .await
+                    .index;
             }
         }
         inodes
     }
 
-    /// Counts the blocks to copy again, because tags do not tell which state of the file system has a block.
+    /// Counts the blocks to copy again, because tags do not tell which state of the file system has
+    /// a block.
     async fn count_blocks(&mut self, inodes: &BTreeSet<Ino>) {
         self.total = 0;
         for ino in inodes {
-            let file = self.fs.attributes(*ino).await.ok().filter(|found| found.kind == FileKind::File);
+            let file = self
+                .fs
+                .attributes(*ino)
+                .await
+                .ok()
+                .filter(|found| found.kind == FileKind::File);
             self.total += file.map_or(0, |file| (file.blocks512 * 512).div_ceil(BLOCK_SIZE as u64));
         }
     }
@@ -287,7 +347,9 @@ impl Salvage<'_> {
     async fn copy_below(&mut self, top: Ino) -> Outcome<()> {
         let mut pending = vec![top];
         while let Some(dir) = pending.pop() {
-            let Some(path) = self.places.get(&dir).cloned() else { continue };
+            let Some(path) = self.places.get(&dir).cloned() else {
+                continue;
+            };
             let mut cookie = 2;
             loop {
                 let mut entries: Vec<DirEntry> = Vec::new();
@@ -295,18 +357,26 @@ impl Salvage<'_> {
                     entries.push(entry);
                     entries.len() < BATCH
                 };
-                let listed = self.fs.read_directory_unnoticed(dir, cookie, &mut sink, Detail::Names).await;
+                let listed = self
+                    .fs
+                    .read_directory_unnoticed(dir, cookie, &mut sink, Detail::Names)
+                    .await;
                 let count = entries.len();
                 for entry in entries {
                     cookie = entry.next_cookie;
                     let to = path.join(OsStr::from_bytes(&entry.name));
-                    if fs::store::directory::check_name(&entry.name).is_err() || matches!(&entry.name[..], b"." | b"..") {
+                    if fs::store::directory::check_name(&entry.name).is_err()
+                        || matches!(&entry.name[..], b"." | b"..")
+                    {
                         self.problem(&path, "a name in this directory is damaged");
                         continue;
                     }
                     match self.fs.attributes(entry.ino).await {
                         Ok(attributes) if attributes.generation != entry.generation => {
-                            self.problem(&to, "lost: another file has taken the place of its inode");
+                            self.problem(
+                                &to,
+                                "lost: another file has taken the place of its inode",
+                            );
                         }
                         Ok(attributes) => {
                             if self.copy(&attributes, &to).await? {
@@ -319,7 +389,10 @@ impl Salvage<'_> {
                 }
                 if let Err(error) = listed {
                     self.damaged.insert(dir);
-                    self.problem(&path, &format!("the directory is damaged; names may be missing ({error})"));
+                    self.problem(
+                        &path,
+                        &format!("the directory is damaged; names may be missing ({error})"),
+                    );
                     break;
                 }
                 if count < BATCH {
@@ -338,7 +411,9 @@ impl Salvage<'_> {
             if first.is_none() && self.copied.contains(&ino) {
                 continue;
             }
-            let Ok(names) = self.fs.remembered_names(ino).await else { continue };
+            let Ok(names) = self.fs.remembered_names(ino).await else {
+                continue;
+            };
             match first {
                 Some(first) => self.link_again(&first, &names)?,
                 None if names.is_empty() || self.fs.is_quota_file(ino).await => {}
@@ -355,8 +430,12 @@ impl Salvage<'_> {
                 if self.copied.contains(&ino) {
                     continue;
                 }
-                let known = names.iter().find_map(|(dir, name)| Some((self.places.get(dir)?.clone(), name.clone())));
-                let comes_later = names.iter().any(|(dir, _)| *dir != ino && unreached.contains(dir));
+                let known = names
+                    .iter()
+                    .find_map(|(dir, name)| Some((self.places.get(dir)?.clone(), name.clone())));
+                let comes_later = names
+                    .iter()
+                    .any(|(dir, _)| *dir != ino && unreached.contains(dir));
                 let (dir, name) = match known {
                     Some(place) => place,
                     None if comes_later && !last_round => {
@@ -376,9 +455,18 @@ impl Salvage<'_> {
     /// Restores the hard links of a copied file that damaged directories have lost.
     fn link_again(&mut self, first: &Path, names: &[(Ino, Option<Bytes>)]) -> Outcome<()> {
         for (dir, name) in names {
-            let (Some(place), Some(name)) = (self.places.get(dir).filter(|_| self.damaged.contains(dir)), name) else { continue };
+            let (Some(place), Some(name)) = (
+                self.places.get(dir).filter(|_| self.damaged.contains(dir)),
+                name,
+            ) else {
+                continue;
+            };
             let to = place.join(OsStr::from_bytes(name));
-            self.check(&to, std::fs::hard_link(first, &to).or_else(|e| if exists(&e) { Ok(()) } else { Err(e) }))?;
+            self.check(
+                &to,
+                std::fs::hard_link(first, &to)
+                    .or_else(|e| if exists(&e) { Ok(()) } else { Err(e) }),
+            )?;
         }
         Ok(())
     }
@@ -406,8 +494,8 @@ impl Salvage<'_> {
         Ok(())
     }
 
-    /// The directory for inodes whose own directories are gone. The file system may have something else of that name, even a
-    /// link that leads out of the copies.
+    /// The directory for inodes whose own directories are gone. The file system may have something
+    /// else of that name, even a link that leads out of the copies.
     fn lost_and_found(&mut self) -> Outcome<PathBuf> {
         if let Some(path) = &self.lost {
             return Ok(path.clone());
@@ -415,7 +503,9 @@ impl Salvage<'_> {
         let mut path = self.top.join(LOST);
         for number in 1.. {
             match std::fs::create_dir(&path) {
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => path = self.top.join(format!("{LOST}#{number}")),
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
+                    path = self.top.join(format!("{LOST}#{number}"))
+                }
                 made => {
                     made.context(|| format!("cannot create {}", path.display()))?;
                     break;
@@ -430,7 +520,9 @@ impl Salvage<'_> {
     async fn copy(&mut self, attributes: &Attributes, to: &Path) -> Outcome<bool> {
         let ino = attributes.ino;
         if let Some(first) = self.linked.get(&ino) {
-            return self.check(to, std::fs::hard_link(first, to)).map(|()| false);
+            return self
+                .check(to, std::fs::hard_link(first, to))
+                .map(|()| false);
         }
         if !self.copied.insert(ino) {
             self.problem(to, "this directory was copied already, under another name");
@@ -447,9 +539,12 @@ impl Salvage<'_> {
                 }
             },
             _ => {
-                let (kind, mode) =
-                    (SFlag::from_bits_truncate(attributes.mode), Mode::from_bits_truncate(attributes.mode & 0o600));
-                mknod(to, kind & SFlag::S_IFMT, mode, attributes.rdev.into()).map_err(io::Error::from)
+                let (kind, mode) = (
+                    SFlag::from_bits_truncate(attributes.mode),
+                    Mode::from_bits_truncate(attributes.mode & 0o600),
+                );
+                mknod(to, kind & SFlag::S_IFMT, mode, attributes.rdev.into())
+                    .map_err(io::Error::from)
             }
         };
         if made.is_err() {
@@ -472,7 +567,8 @@ impl Salvage<'_> {
     fn check(&mut self, to: &Path, result: io::Result<()>) -> Outcome<()> {
         let Err(error) = result else { return Ok(()) };
         if is_fatal(&error) {
-            return Err(error).context(|| format!("cannot write {}; the copies are incomplete", to.display()));
+            return Err(error)
+                .context(|| format!("cannot write {}; the copies are incomplete", to.display()));
         }
         self.problem(to, &format!("not copied: {error}"));
         Ok(())
@@ -498,7 +594,11 @@ impl Salvage<'_> {
                 Err(_) if !is_known => unknown += u64::from(length),
                 Err(_) => {
                     for at in (offset..offset + u64::from(length)).step_by(BLOCK_SIZE) {
-                        match self.fs.read_unnoticed(attributes.ino, at, BLOCK_SIZE as u32).await {
+                        match self
+                            .fs
+                            .read_unnoticed(attributes.ino, at, BLOCK_SIZE as u32)
+                            .await
+                        {
                             Ok(data) => write_sparse(&file, &data.contiguous(), at)?,
                             Err(_) => lost += 1,
                         }
@@ -512,22 +612,30 @@ impl Salvage<'_> {
         }
         file.set_len(attributes.size)?;
         if unknown > 0 {
-            self.problem(to, "the list of its blocks is damaged; parts of it are lost, and read as zeros");
+            self.problem(
+                to,
+                "the list of its blocks is damaged; parts of it are lost, and read as zeros",
+            );
         }
         if lost > 0 {
             let lost = attributes.size.min(lost * BLOCK_SIZE as u64);
-            let text = format!("{} of {} are lost, and read as zeros", human(lost), human(attributes.size));
+            let text = format!(
+                "{} of {} are lost, and read as zeros",
+                human(lost),
+                human(attributes.size)
+            );
             self.problem(to, &text);
         }
         Ok(())
     }
 
-    /// Sets owner, extended attributes, permissions and times, in this order: a new owner clears some of the others, and a file
-    /// may allow no changes afterwards.
+    /// Sets owner, extended attributes, permissions and times, in this order: a new owner clears
+    /// some of the others, and a file may allow no changes afterwards.
     async fn dress(&mut self, attributes: &Attributes, to: &Path) -> Outcome<()> {
         self.newest = self.newest.max(attributes.ctime);
         // The final permissions may forbid opening the copy.
-        let needs_flush = self.flushes_each && matches!(attributes.kind, FileKind::File | FileKind::Directory);
+        let needs_flush =
+            self.flushes_each && matches!(attributes.kind, FileKind::File | FileKind::Directory);
         let opened = needs_flush.then(|| File::open(to));
         if self.is_root {
             self.check(to, lchown(to, Some(attributes.uid), Some(attributes.gid)))?;
@@ -536,10 +644,12 @@ impl Salvage<'_> {
             Ok(names) => {
                 for name in names.split(|b| *b == 0).filter(|name| !name.is_empty()) {
                     let fault = match self.fs.get_xattr(attributes.ino, name).await {
-                        Ok(value) => match rustix::fs::lsetxattr(to, name, &value, XattrFlags::empty()) {
-                            Ok(()) => continue,
-                            Err(e) => format!("could not be set: {}", io::Error::from(e)),
-                        },
+                        Ok(value) => {
+                            match rustix::fs::lsetxattr(to, name, &value, XattrFlags::empty()) {
+                                Ok(()) => continue,
+                                Err(e) => format!("could not be set: {}", io::Error::from(e)),
+                            }
+                        }
                         Err(error) => format!("is lost: {error}"),
                     };
                     self.problem(to, &format!("the attribute {} {fault}", show_name(name)));
@@ -547,19 +657,30 @@ impl Salvage<'_> {
             }
             Err(error) => self.problem(to, &format!("its extended attributes are lost: {error}")),
         }
-        // Without root, all copies belong to the caller. The rights that others had to them must not become the caller's.
+        // Without root, all copies belong to the caller. The rights that others had to them must
+        // not become the caller's.
         let mask = if self.is_root { 0o7777 } else { 0o700 };
         if attributes.kind != FileKind::Symlink {
-            self.check(to, std::fs::set_permissions(to, Permissions::from_mode(attributes.mode & mask)))?;
+            self.check(
+                to,
+                std::fs::set_permissions(to, Permissions::from_mode(attributes.mode & mask)),
+            )?;
         }
         let time = |time: Time| TimeSpec::new(time.seconds, i64::from(time.nanos));
         let (atime, mtime) = (time(attributes.atime), time(attributes.mtime));
-        let dated = utimensat(nix::fcntl::AT_FDCWD, to, &atime, &mtime, UtimensatFlags::NoFollowSymlink);
+        let dated = utimensat(
+            nix::fcntl::AT_FDCWD,
+            to,
+            &atime,
+            &mtime,
+            UtimensatFlags::NoFollowSymlink,
+        );
         self.check(to, dated.map_err(Into::into))?;
         self.check(to, opened.map_or(Ok(()), |file| file?.sync_all()))
     }
 
-    /// Sets owners and times of the directories, the innermost first, since copying into them changes their times.
+    /// Sets owners and times of the directories, the innermost first, since copying into them
+    /// changes their times.
     async fn finish_directories(&mut self) -> Outcome<()> {
         for (path, attributes) in std::mem::take(&mut self.directories).iter().rev() {
             if let Some(attributes) = attributes {

@@ -1,15 +1,16 @@
-//! A cluster of one process, which has the disks of a stopped cluster. The real layers run on it to repair a file system.
+//! A cluster of one process, which has the disks of a stopped cluster. The real layers run on it to
+//! repair a file system.
 //!
 //! Invariants:
-//! - It stays in the stopped cluster's last epoch, and stores no configuration. To the real cluster, its writes look like
-//!   those of a node that died in that epoch.
+//! - It stays in the stopped cluster's last epoch, and stores no configuration. To the real
+//!   cluster, its writes look like those of a node that died in that epoch.
 //! - Anything that would need a new epoch ends it.
 
 use cluster::config::{Applied, Command, Config, DiskHealth, MemberState, NodeInfo};
 use cluster::shell::clock::{BootClock, Clock};
 use cluster::{
-    BoxFuture, Channel, Cluster, Epoch, FsId, Incarnation, Instant, Layer, Message, NodeId, Peer, ProposeError, Receiver,
-    Transport, VecMap, View, watch,
+    BoxFuture, Channel, Cluster, Epoch, FsId, Incarnation, Instant, Layer, Message, NodeId, Peer,
+    ProposeError, Receiver, Transport, VecMap, View, watch,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -27,42 +28,88 @@ pub(super) struct Solo {
 }
 
 impl Solo {
-    /// Takes all copies of a file system. The incarnation must differ from those of earlier runs on the same disks.
+    /// Takes all copies of a file system. The incarnation must differ from those of earlier runs on
+    /// the same disks.
     pub(super) fn new(stopped: &Config, fs: FsId, incarnation: Incarnation) -> Arc<Solo> {
         let mut config = stopped.clone();
-        config.nodes =
-            [(ME, NodeInfo { up: true, voter: true, incarnation, changed: config.epoch, ..NodeInfo::default() })].into();
+        config.nodes = [(
+            ME,
+            NodeInfo {
+                up: true,
+                voter: true,
+                incarnation,
+                changed: config.epoch,
+                ..NodeInfo::default()
+            },
+        )]
+        .into();
         // Growth would need a new epoch.
-        (config.level, config.pool, config.drains, config.safeguards, config.placement) = Default::default();
+        (
+            config.level,
+            config.pool,
+            config.drains,
+            config.safeguards,
+            config.placement,
+        ) = Default::default();
         config.filesystems.retain(|id, _| *id == fs);
         config.mirrors.retain(|_, mirror| mirror.fs == fs);
-        config.disks.retain(|id, _| config.mirrors.values().flat_map(|mirror| &mirror.members).any(|copy| copy.disk == *id));
+        config.disks.retain(|id, _| {
+            config
+                .mirrors
+                .values()
+                .flat_map(|mirror| &mirror.members)
+                .any(|copy| copy.disk == *id)
+        });
         for disk in config.disks.values_mut() {
             (disk.node, disk.health, disk.waste) = (ME, DiskHealth::Good, Vec::new());
         }
-        for copy in config.mirrors.values_mut().flat_map(|mirror| &mut mirror.members) {
+        for copy in config
+            .mirrors
+            .values_mut()
+            .flat_map(|mirror| &mut mirror.members)
+        {
             if let MemberState::Stale { since } = copy.state {
                 copy.state = MemberState::Syncing { since };
             }
         }
-        let view = View { me: ME, config: Arc::new(config), recovered: Layer::Cluster, member: true };
+        let view = View {
+            me: ME,
+            config: Arc::new(config),
+            recovered: Layer::Cluster,
+            member: true,
+        };
         Arc::new(Solo {
             view: watch::Sender::new(Arc::new(view)),
             has_failed: watch::Sender::new(false),
             clock: BootClock::default(),
-            transport: Arc::new(Loopback { from: Peer { node: ME, incarnation, session: 1 }, queues: Mutex::default() }),
+            transport: Arc::new(Loopback {
+                from: Peer {
+                    node: ME,
+                    incarnation,
+                    session: 1,
+                },
+                queues: Mutex::default(),
+            }),
         })
     }
 
     /// Returns when a disk has failed or is not what it should be.
     pub(super) async fn failure(&self) {
-        let _ = self.has_failed.subscribe().wait_for(|has_failed| *has_failed).await;
+        let _ = self
+            .has_failed
+            .subscribe()
+            .wait_for(|has_failed| *has_failed)
+            .await;
     }
 
     /// Returns when all layers have recovered, and all copies are up to date.
     pub(super) async fn in_sync(&self) {
         let is_ready = |view: &View| {
-            let mut copies = view.config.mirrors.values().flat_map(|mirror| &mirror.members);
+            let mut copies = view
+                .config
+                .mirrors
+                .values()
+                .flat_map(|mirror| &mirror.members);
             view.recovered == Layer::Fs && copies.all(|copy| copy.state == MemberState::InSync)
         };
         let _ = self.view().wait_for(|view| is_ready(view)).await;
@@ -88,9 +135,14 @@ impl Cluster for Solo {
 
     fn finish(&self, _epoch: Epoch, layer: Layer) {
         // No program holds a file lock here.
-        let layer = if layer == Layer::Sld { Layer::Fs } else { layer };
+        let layer = if layer == Layer::Sld {
+            Layer::Fs
+        } else {
+            layer
+        };
         if self.view.borrow().recovered < layer {
-            self.view.send_modify(|view| Arc::make_mut(view).recovered = layer);
+            self.view
+                .send_modify(|view| Arc::make_mut(view).recovered = layer);
         }
     }
 
@@ -98,7 +150,10 @@ impl Cluster for Solo {
         match command {
             Command::MembersSynced { copies, .. } => self.view.send_modify(|view| {
                 for (id, mirror) in &mut Arc::make_mut(&mut Arc::make_mut(view).config).mirrors {
-                    let synced = mirror.members.iter_mut().filter(|copy| copies.contains(&(*id, copy.disk)));
+                    let synced = mirror
+                        .members
+                        .iter_mut()
+                        .filter(|copy| copies.contains(&(*id, copy.disk)));
                     synced.for_each(|copy| copy.state = MemberState::InSync);
                 }
             }),

@@ -13,7 +13,11 @@ use std::time::Duration;
 
 /// Work without a total, such as a wait, would show as complete.
 fn template(total: u64) -> &'static str {
-    if total == 0 { "{msg}" } else { "{msg} {wide_bar} {percent}%, {eta} left" }
+    if total == 0 {
+        "{msg}"
+    } else {
+        "{msg} {wide_bar} {percent}%, {eta} left"
+    }
 }
 
 /// The progress line. It appears with the first step.
@@ -39,10 +43,17 @@ impl Bar {
         if !std::io::stderr().is_terminal() {
             return;
         }
-        let is_new = self.0.get().and_then(ProgressBar::length).is_none_or(|before| template(before) != template(total));
+        let is_new = self
+            .0
+            .get()
+            .and_then(ProgressBar::length)
+            .is_none_or(|before| template(before) != template(total));
         let bar = self.0.get_or_init(|| ProgressBar::new(total));
         if is_new {
-            bar.set_style(ProgressStyle::with_template(template(total)).unwrap_or_else(|_| ProgressStyle::default_bar()));
+            bar.set_style(
+                ProgressStyle::with_template(template(total))
+                    .unwrap_or_else(|_| ProgressStyle::default_bar()),
+            );
         }
         bar.set_length(total);
         bar.set_position(done);
@@ -73,6 +84,9 @@ mod tests {
 
     #[test]
     fn a_wait_shows_no_percentage() {
-        assert_eq!([0, 1].map(|total| template(total).contains("percent")), [false, true]);
+        assert_eq!(
+            [0, 1].map(|total| template(total).contains("percent")),
+            [false, true]
+        );
     }
 }

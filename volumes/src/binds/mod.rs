@@ -48,11 +48,23 @@ impl Bind {
     /// A shared and writable bind.
     pub fn new(handle: Handle, target: PathBuf) -> Bind {
         let (access, options, note) = (Access::Shared, Vec::new(), String::new());
-        Bind { handle, target, access, is_read_only: false, group: None, options, restarts: true, note }
+        Bind {
+            handle,
+            target,
+            access,
+            is_read_only: false,
+            group: None,
+            options,
+            restarts: true,
+            note,
+        }
     }
 
     fn flags(&self) -> Result<Flags> {
-        mounts::flags(&self.options, self.is_read_only || self.handle.snapshot().is_some())
+        mounts::flags(
+            &self.options,
+            self.is_read_only || self.handle.snapshot().is_some(),
+        )
     }
 }
 
@@ -63,11 +75,18 @@ pub(crate) fn table() -> Result<Vec<Mounted>> {
 /// The path of a target in the table of mounts, and the name of its record.
 fn place(client: Client, target: &Path) -> Result<(PathBuf, String)> {
     if !target.is_absolute() || target.file_name().is_none() {
-        return Err(Error::new(Kind::Invalid, format!("cannot bind a volume on {target:?}; give an absolute path")));
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("cannot bind a volume on {target:?}; give an absolute path"),
+        ));
     }
     // The kubelet may have removed the directories above.
     let dir = linux::mounts::mount_point(target).unwrap_or_else(|_| target.into());
-    let key = if client == Client::Mount { &dir } else { target };
+    let key = if client == Client::Mount {
+        &dir
+    } else {
+        target
+    };
     let user = client.user(key.as_os_str().as_bytes());
     Ok((dir, user))
 }
@@ -75,38 +94,75 @@ fn place(client: Client, target: &Path) -> Result<(PathBuf, String)> {
 impl Record {
     fn new(client: Client, user: &str, mut bind: Bind, opened: &Opened) -> Result<Record> {
         if let Some(spec) = &opened.spec {
-            bind.access = bind.access.max(if spec.is_exclusive { Access::Exclusive } else { Access::Shared });
+            bind.access = bind.access.max(if spec.is_exclusive {
+                Access::Exclusive
+            } else {
+                Access::Shared
+            });
             bind.restarts &= !spec.never_restarts;
         }
-        let has_tenancy = bind.handle.snapshot().is_none() && (opened.spec.is_some() || bind.access > Access::Shared);
-        let tenancy = has_tenancy.then(|| opened.dir.ino()).transpose().context(|| format!("cannot open {}", bind.handle))?;
-        let (device, root) = ((opened.mount.device.0, opened.mount.device.1), opened.mount.root.join(bind.handle.path()));
-        Ok(Record { user: user.into(), client, bind, tenancy, device, root, expires: None, boot: linux::boot_id() })
+        let has_tenancy = bind.handle.snapshot().is_none()
+            && (opened.spec.is_some() || bind.access > Access::Shared);
+        let tenancy = has_tenancy
+            .then(|| opened.dir.ino())
+            .transpose()
+            .context(|| format!("cannot open {}", bind.handle))?;
+        let (device, root) = (
+            (opened.mount.device.0, opened.mount.device.1),
+            opened.mount.root.join(bind.handle.path()),
+        );
+        Ok(Record {
+            user: user.into(),
+            client,
+            bind,
+            tenancy,
+            device,
+            root,
+            expires: None,
+            boot: linux::boot_id(),
+        })
     }
 
     /// The same bind through the present mount.
     pub(crate) fn moved_to(&self, opened: &Opened) -> Record {
         let Mounted { device, root, .. } = &opened.mount;
-        Record { device: (device.0, device.1), root: root.join(self.bind.handle.path()), ..self.clone() }
+        Record {
+            device: (device.0, device.1),
+            root: root.join(self.bind.handle.path()),
+            ..self.clone()
+        }
     }
 
     /// Mounts the bind. It replaces a dead one.
     pub(crate) fn attach(&self, opened: &Opened) -> Result<()> {
         let Bind { handle, target, .. } = &self.bind;
-        mounts::attach(&opened.dir, target, self.bind.flags()?).context(|| format!("cannot bind {handle} on {target:?}"))
+        mounts::attach(&opened.dir, target, self.bind.flags()?)
+            .context(|| format!("cannot bind {handle} on {target:?}"))
     }
 }
 
 impl Volumes {
-    /// Refuses a writable bind of a path in an exclusive volume. It would lack the volume's tenancy, so two nodes could write.
+    /// Refuses a writable bind of a path in an exclusive volume. It would lack the volume's
+    /// tenancy, so two nodes could write.
     fn refuse_bypass(&self, bind: &Bind) -> Result<()> {
         let (handle, is_writable) = (&bind.handle, !bind.flags()?.is_read_only());
-        let Some(name) = is_writable.then(|| self.exclusive_around(handle)).transpose()?.flatten() else { return Ok(()) };
-        let why =
-            format!("{handle} belongs to the exclusive volume {name}, and a mount by its path would keep no other node out");
+        let Some(name) = is_writable
+            .then(|| self.exclusive_around(handle))
+            .transpose()?
+            .flatten()
+        else {
+            return Ok(());
+        };
+        let why = format!(
+            "{handle} belongs to the exclusive volume {name}, and a mount by its path would keep \
+             no other node out"
+        );
         Err(Error::new(
             Kind::Invalid,
-            format!("{why}; mount it with the option 'ro', or give the volume to a container by its name"),
+            format!(
+                "{why}; mount it with the option 'ro', or give the volume to a container by its \
+                 name"
+            ),
         ))
     }
 
@@ -114,8 +170,15 @@ impl Volumes {
     fn admit(&self, record: &Record, opened: &Opened) -> Result<()> {
         let Bind { handle, access, .. } = &record.bind;
         self.note(record)?;
-        if record.tenancy.is_some() && self.take(handle, opened, &record.user, *access, None)?.is_fenced {
-            let text = format!("another node has used the volume {handle}, and containers from before that still have it here");
+        if record.tenancy.is_some()
+            && self
+                .take(handle, opened, &record.user, *access, None)?
+                .is_fenced
+        {
+            let text = format!(
+                "another node has used the volume {handle}, and containers from before that still \
+                 have it here"
+            );
             return Err(Error::new(Kind::InUse, format!("{text}; stop them")));
         }
         Ok(())
@@ -125,7 +188,11 @@ impl Volumes {
     pub(crate) fn end(&self, record: &Record, _: &BindLock<'_>) -> Result<()> {
         self.forget(&record.user)?;
         let fs = record.bind.handle.fs();
-        let has_tenancy = || self.daemon.tenancies(fs).is_ok_and(|all| all.iter().any(|own| own.user == record.user));
+        let has_tenancy = || {
+            self.daemon
+                .tenancies(fs)
+                .is_ok_and(|all| all.iter().any(|own| own.user == record.user))
+        };
         if record.tenancy.is_some() && has_tenancy() {
             let _ = self.daemon.release(fs, &record.user);
         }
@@ -136,7 +203,13 @@ impl Volumes {
     pub fn bind(&self, bind: &Bind) -> Result<()> {
         let (flags, handle) = (bind.flags()?, &bind.handle);
         let what = || format!("cannot create {:?}", bind.target);
-        let make = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o750).create(dir).context(what);
+        let make = |dir: &Path| {
+            std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o750)
+                .create(dir)
+                .context(what)
+        };
         let user = place(Client::Kubernetes, &bind.target)?.1;
         let bind_lock = self.bind_lock(&user)?;
         bind.target.parent().map_or(Ok(()), make)?;
@@ -144,14 +217,30 @@ impl Volumes {
         let is_mounted = mounts::on(&table()?, &target).next().is_some();
         match self.record(&user)?.filter(|_| is_mounted) {
             Some(record) if record.bind.handle == *handle => return Ok(()),
-            Some(record) => return Err(Error::new(Kind::Invalid, format!("{target:?} shows {} already", record.bind.handle))),
+            Some(record) => {
+                return Err(Error::new(
+                    Kind::Invalid,
+                    format!("{target:?} shows {} already", record.bind.handle),
+                ));
+            }
             None => {}
         }
         let opened = self.open(handle)?;
         self.refuse_bypass(bind)?;
-        let record = Record::new(Client::Kubernetes, &user, Bind { target, ..bind.clone() }, &opened)?;
+        let record = Record::new(
+            Client::Kubernetes,
+            &user,
+            Bind {
+                target,
+                ..bind.clone()
+            },
+            &opened,
+        )?;
         let bound = self.admit(&record, &opened).and_then(|()| {
-            if let Some(group) = bind.group.filter(|_| opened.spec.is_some() && !flags.is_read_only()) {
+            if let Some(group) = bind
+                .group
+                .filter(|_| opened.spec.is_some() && !flags.is_read_only())
+            {
                 self.regroup(handle, &opened.dir, group)?;
             }
             if !is_mounted {
@@ -170,24 +259,41 @@ impl Volumes {
         let (dir, user) = place(Client::Kubernetes, target)?;
         let bind_lock = self.bind_lock(&user)?;
         mounts::detach(&dir).context(|| format!("cannot unmount {dir:?}"))?;
-        self.record(&user)?.map_or(Ok(()), |record| self.end(&record, &bind_lock))?;
-        if_there(std::fs::remove_dir(&dir)).map(drop).context(|| format!("cannot remove {dir:?}"))
+        self.record(&user)?
+            .map_or(Ok(()), |record| self.end(&record, &bind_lock))?;
+        if_there(std::fs::remove_dir(&dir))
+            .map(drop)
+            .context(|| format!("cannot remove {dir:?}"))
     }
 
     /// The binds of the pods on this node.
     pub fn binds(&self) -> Vec<Bind> {
         let records = self.records().unwrap_or_default().into_iter();
-        records.filter(|record| record.client == Client::Kubernetes).map(|record| record.bind).collect()
+        records
+            .filter(|record| record.client == Client::Kubernetes)
+            .map(|record| record.bind)
+            .collect()
     }
 
     /// Lets Docker bind a volume, and returns its path. That path does not exist without the mount.
     pub(crate) fn lend(&self, handle: &Handle, user: &str, expires: Duration) -> Result<PathBuf> {
         let (bind_lock, opened) = (self.bind_lock(user)?, self.open(handle)?);
-        let record = Record::new(Client::Docker, user, Bind::new(handle.clone(), PathBuf::new()), &opened)?;
-        // `docker cp` asks again in the name of a container that runs. `heal` may have work with its record.
+        let record = Record::new(
+            Client::Docker,
+            user,
+            Bind::new(handle.clone(), PathBuf::new()),
+            &opened,
+        )?;
+        // `docker cp` asks again in the name of a container that runs. `heal` may have work with
+        // its record.
         let old = self.record(user)?;
-        let record =
-            Record { expires: Some(expires), ..old.clone().filter(|old| old.tenancy == record.tenancy).unwrap_or(record) };
+        let record = Record {
+            expires: Some(expires),
+            ..old
+                .clone()
+                .filter(|old| old.tenancy == record.tenancy)
+                .unwrap_or(record)
+        };
         let admitted = self.admit(&record, &opened);
         if admitted.is_err() && old.is_none() {
             self.end(&record, &bind_lock)?;
@@ -196,33 +302,59 @@ impl Volumes {
     }
 
     /// Mounts a directory for `mount`. Returns false if the target shows it already.
-    pub fn mount_directory(&self, handle: &Handle, target: &Path, options: Vec<String>) -> Result<bool> {
+    pub fn mount_directory(
+        &self,
+        handle: &Handle,
+        target: &Path,
+        options: Vec<String>,
+    ) -> Result<bool> {
         let ((target, user), opened) = (place(Client::Mount, target)?, self.open(handle)?);
-        let bind = Bind { options, restarts: false, ..Bind::new(handle.clone(), target) };
+        let bind = Bind {
+            options,
+            restarts: false,
+            ..Bind::new(handle.clone(), target)
+        };
         self.refuse_bypass(&bind)?;
         let record = Record::new(Client::Mount, &user, bind, &opened)?;
         let there = Vec::from_iter(mounts::on(&table()?, &record.bind.target).cloned());
-        if there.iter().any(|there| there.device == record.device() && there.root == record.root) {
+        if there
+            .iter()
+            .any(|there| there.device == record.device() && there.root == record.root)
+        {
             return Ok(false);
         }
-        if !there.is_empty() && self.record(&user)?.is_none_or(|old| old.bind.handle != *handle) {
-            let text = format!("{} is mounted on {:?} already; unmount it first", there[0].name(), record.bind.target);
+        if !there.is_empty()
+            && self
+                .record(&user)?
+                .is_none_or(|old| old.bind.handle != *handle)
+        {
+            let text = format!(
+                "{} is mounted on {:?} already; unmount it first",
+                there[0].name(),
+                record.bind.target
+            );
             return Err(Error::new(Kind::Invalid, text));
         }
         // The driver is another process, and would forget a record without a mount.
         record.attach(&opened)?;
-        self.note(&record).map(|()| true).inspect_err(|_| drop(mounts::detach(&record.bind.target)))
+        self.note(&record)
+            .map(|()| true)
+            .inspect_err(|_| drop(mounts::detach(&record.bind.target)))
     }
 
     /// Changes the options of such a mount. Returns false if the target has none.
     pub fn remount_directory(&self, target: &Path, options: Vec<String>) -> Result<bool> {
         let (target, user) = place(Client::Mount, target)?;
         let table = table()?;
-        let is_mounted = |record: &Record| mounts::on(&table, &target).any(|there| there.root == record.root);
-        let Some(mut record) = self.record(&user)?.filter(is_mounted) else { return Ok(false) };
+        let is_mounted =
+            |record: &Record| mounts::on(&table, &target).any(|there| there.root == record.root);
+        let Some(mut record) = self.record(&user)?.filter(is_mounted) else {
+            return Ok(false);
+        };
         record.bind.options = options;
         self.refuse_bypass(&record.bind)?;
-        mounts::change(&target, record.bind.flags()?).context(|| format!("cannot remount {target:?}"))?;
+        mounts::change(&target, record.bind.flags()?)
+            .context(|| format!("cannot remount {target:?}"))?;
         self.note(&record).map(|()| true)
     }
 }

@@ -1,7 +1,9 @@
-//! Makes, replaces and removes bind mounts. It reads the kernel's table, and touches no mount that may be dead.
+//! Makes, replaces and removes bind mounts. It reads the kernel's table, and touches no mount that
+//! may be dead.
 //!
 //! Invariants:
-//! - A bind has its flags before any path leads to it, so its copies in other namespaces have them too.
+//! - A bind has its flags before any path leads to it, so its copies in other namespaces have them
+//!   too.
 //! - While a bind is replaced, something is mounted on its directory at every moment.
 
 use crate::dir::Dir;
@@ -23,20 +25,35 @@ pub fn is_bind_option(option: &str) -> bool {
 pub(super) fn flags(options: &[String], is_read_only: bool) -> Result<Flags> {
     let options = options.iter().flat_map(|list| list.split(','));
     if let Some(option) = options.clone().find(|option| !is_bind_option(option)) {
-        let (shown, known) = (String::from_iter(option.chars().take(100)), bind_flags::options().join(", "));
-        return Err(Error::new(Kind::Invalid, format!("a volume has no mount option {shown:?}; it has {known}")));
+        let (shown, known) = (
+            String::from_iter(option.chars().take(100)),
+            bind_flags::options().join(", "),
+        );
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("a volume has no mount option {shown:?}; it has {known}"),
+        ));
     }
     Ok(Flags::among(options.chain(is_read_only.then_some("ro"))))
 }
 
 /// Changes the bind on a directory, and no other mount of its file system.
 pub(super) fn change(target: &Path, flags: Flags) -> io::Result<()> {
-    flags.apply(&open_tree(CWD, target, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW)?, 0)
+    flags.apply(
+        &open_tree(
+            CWD,
+            target,
+            OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW,
+        )?,
+        0,
+    )
 }
 
 /// The mounts of Pulsar on a directory.
 pub(crate) fn on<'a>(table: &'a [Mounted], target: &'a Path) -> impl Iterator<Item = &'a Mounted> {
-    table.iter().filter(move |mount| mount.dir == target && (mount.is_pulsar() || cfg!(test)))
+    table
+        .iter()
+        .filter(move |mount| mount.dir == target && (mount.is_pulsar() || cfg!(test)))
 }
 
 fn count(target: &Path) -> io::Result<usize> {
@@ -45,16 +62,29 @@ fn count(target: &Path) -> io::Result<usize> {
 
 /// A forced unmount would abort the requests of all other binds.
 fn detach_top(target: &Path) -> io::Result<()> {
-    Ok(unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?)
+    Ok(unmount(
+        target,
+        UnmountFlags::DETACH | UnmountFlags::NOFOLLOW,
+    )?)
 }
 
 /// Binds an open directory on `target`, in the place of any earlier bind.
 pub(super) fn attach(source: &Dir, target: &Path, flags: Flags) -> io::Result<()> {
-    let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+    let how = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_EMPTY_PATH;
     let bind = open_tree(source.as_fd(), "", how)?;
     // A mount inside the bind must not appear in the node's own mount.
     flags.apply(&bind, libc::MS_PRIVATE)?;
-    let put = |how| move_mount(&bind, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | how);
+    let put = |how| {
+        move_mount(
+            &bind,
+            "",
+            CWD,
+            target,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | how,
+        )
+    };
     let earlier = count(target)?;
     (1..earlier).try_for_each(|_| detach_top(target))?;
     // Before Linux 6.5, one dead bind stays below the new one.

@@ -1,9 +1,11 @@
-//! The record of each bind on this node. With these, a new driver continues the work of the last one.
+//! The record of each bind on this node. With these, a new driver continues the work of the last
+//! one.
 //!
 //! Invariants:
 //! - A record exists before its tenancy, and until its bind is gone.
 //! - A record of an earlier boot counts as absent.
-//! - The daemon reads `client`, `device`, `root` and the target too, and leaves these binds to the driver.
+//! - The daemon reads `client`, `device`, `root` and the target too, and leaves these binds to the
+//!   driver.
 
 use super::Bind;
 use crate::dir::if_there;
@@ -41,14 +43,18 @@ impl Client {
         }
     }
 
-    /// The name of a record, which is also the user of its tenancy. The client's own key can be any text, of any length.
+    /// The name of a record, which is also the user of its tenancy. The client's own key can be any
+    /// text, of any length.
     pub(crate) fn user(self, key: &[u8]) -> String {
         format!("{}-{}", self.name(), digest(key))
     }
 
     /// The client of a tenancy's user.
     pub(crate) fn of(user: &str) -> Option<Client> {
-        Client::ALL.into_iter().find(|client| user.split_once('-').is_some_and(|(name, _)| name == client.name()))
+        Client::ALL.into_iter().find(|client| {
+            user.split_once('-')
+                .is_some_and(|(name, _)| name == client.name())
+        })
     }
 }
 
@@ -64,7 +70,8 @@ pub(crate) struct Record {
     pub device: (u32, u32),
     /// The directory, as the table of mounts shows it.
     pub root: PathBuf,
-    /// When the record ends unless a container has the volume, as the time since the boot. Docker forgets some unmounts.
+    /// When the record ends unless a container has the volume, as the time since the boot. Docker
+    /// forgets some unmounts.
     pub expires: Option<Duration>,
     pub boot: String,
 }
@@ -102,7 +109,9 @@ impl Volumes {
                 None
             })
         };
-        (0..LOCK_TRIES.0).find_map(attempt).ok_or_else(|| Error::new(Kind::Busy, "an earlier call still prepares this volume"))
+        (0..LOCK_TRIES.0)
+            .find_map(attempt)
+            .ok_or_else(|| Error::new(Kind::Busy, "an earlier call still prepares this volume"))
     }
 
     fn records_dir(&self) -> PathBuf {
@@ -111,9 +120,14 @@ impl Volumes {
 
     pub(crate) fn record(&self, user: &str) -> Result<Option<Record>> {
         let file = self.records_dir().join(user);
-        let bytes = if_there(std::fs::read(&file)).context(|| format!("cannot read {}", file.display()))?;
+        let bytes =
+            if_there(std::fs::read(&file)).context(|| format!("cannot read {}", file.display()))?;
         // Only a power failure tears the file.
-        let record = bytes.map(|bytes| serde_json::from_slice::<Record>(&bytes).ok().filter(|own| own.boot == linux::boot_id()));
+        let record = bytes.map(|bytes| {
+            serde_json::from_slice::<Record>(&bytes)
+                .ok()
+                .filter(|own| own.boot == linux::boot_id())
+        });
         if record == Some(None) {
             self.forget(user)?;
         }
@@ -123,25 +137,46 @@ impl Volumes {
     fn users(&self) -> Result<Vec<String>> {
         let (dir, mut users) = (self.records_dir(), Vec::new());
         let what = || format!("cannot list {}", dir.display());
-        for entry in if_there(std::fs::read_dir(&dir)).context(what)?.into_iter().flatten() {
-            users.extend(entry.context(what)?.file_name().into_string().ok().filter(|name| Client::of(name).is_some()));
+        for entry in if_there(std::fs::read_dir(&dir))
+            .context(what)?
+            .into_iter()
+            .flatten()
+        {
+            users.extend(
+                entry
+                    .context(what)?
+                    .file_name()
+                    .into_string()
+                    .ok()
+                    .filter(|name| Client::of(name).is_some()),
+            );
         }
         Ok(users)
     }
 
     /// The client of each record. This reads no file.
     pub(crate) fn clients(&self) -> Result<Vec<Client>> {
-        Ok(self.users()?.iter().filter_map(|user| Client::of(user)).collect())
+        Ok(self
+            .users()?
+            .iter()
+            .filter_map(|user| Client::of(user))
+            .collect())
     }
 
     pub(crate) fn records(&self) -> Result<Vec<Record>> {
-        self.users()?.iter().filter_map(|user| self.record(user).transpose()).collect()
+        self.users()?
+            .iter()
+            .filter_map(|user| self.record(user).transpose())
+            .collect()
     }
 
     pub(crate) fn note(&self, record: &Record) -> Result<()> {
         let dir = self.records_dir();
         let write = || {
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+            std::fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&dir)?;
             let new = dir.join(format!(".{}", record.user));
             std::fs::write(&new, serde_json::to_vec(record)?)?;
             std::fs::rename(new, dir.join(&record.user))
@@ -151,6 +186,8 @@ impl Volumes {
 
     pub(crate) fn forget(&self, user: &str) -> Result<()> {
         let file = self.records_dir().join(user);
-        if_there(std::fs::remove_file(&file)).map(drop).context(|| format!("cannot remove {}", file.display()))
+        if_there(std::fs::remove_file(&file))
+            .map(drop)
+            .context(|| format!("cannot remove {}", file.display()))
     }
 }

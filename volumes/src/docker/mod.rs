@@ -2,12 +2,15 @@
 //!
 //! Invariants:
 //! - A request has at most [`REQUEST_BYTES_MAX`], and at most [`CALLS_MAX`] run at once.
-//! - A volume that this node has seen stays known while the daemon is down. Docker would otherwise create a local one of its name.
+//! - A volume that this node has seen stays known while the daemon is down. Docker would otherwise
+//!   create a local one of its name.
 
 use crate::binds::{Client, Record};
 use crate::heal::{UNUSED_MAX, containers};
 use crate::store::in_use;
-use crate::{Context, Error, FS_NAME, Handle, Kind, Name, Part, Result, Spec, Volumes, clock, socket};
+use crate::{
+    Context, Error, FS_NAME, Handle, Kind, Name, Part, Result, Spec, Volumes, clock, socket,
+};
 use nix::sys::socket::{Shutdown, shutdown};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -40,10 +43,21 @@ struct Running(Arc<Plugin>);
 pub(crate) fn start(volumes: &Arc<Volumes>, _: &str) -> Result<Box<dyn Part>> {
     let socket = &volumes.site.docker_socket;
     let listener = socket::listen(socket)?;
-    let inode = socket.metadata().context(|| format!("cannot listen on {}", socket.display()))?.ino();
-    let plugin = Arc::new(Plugin { volumes: volumes.clone(), listener, inode, is_stopped: false.into(), noting: Mutex::new(()) });
+    let inode = socket
+        .metadata()
+        .context(|| format!("cannot listen on {}", socket.display()))?
+        .ino();
+    let plugin = Arc::new(Plugin {
+        volumes: volumes.clone(),
+        listener,
+        inode,
+        is_stopped: false.into(),
+        noting: Mutex::new(()),
+    });
     let running = Running(plugin.clone());
-    std::thread::Builder::new().spawn(move || plugin.accept()).context(|| "cannot start a thread".into())?;
+    std::thread::Builder::new()
+        .spawn(move || plugin.accept())
+        .context(|| "cannot start a thread".into())?;
     Ok(Box::new(running))
 }
 
@@ -54,7 +68,13 @@ impl Part for Running {
 
     /// Some versions of Docker's unit remove the directory of the socket when they stop.
     fn must_start_again(&self) -> bool {
-        !self.0.volumes.site.docker_socket.metadata().is_ok_and(|socket| socket.ino() == self.0.inode)
+        !self
+            .0
+            .volumes
+            .site
+            .docker_socket
+            .metadata()
+            .is_ok_and(|socket| socket.ino() == self.0.inode)
     }
 }
 
@@ -76,20 +96,40 @@ fn read_request(stream: &mut dyn Read) -> Result<(String, Value)> {
     loop {
         let mut headers = [httparse::EMPTY_HEADER; 32];
         let mut request = httparse::Request::new(&mut headers);
-        if let httparse::Status::Complete(start) = request.parse(&bytes).map_err(|e| invalid(format!("this is no HTTP: {e}")))? {
-            let header = |name: &str| request.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
-            let length = header("content-length").map_or(Some(0), |own| str::from_utf8(own.value).ok()?.parse().ok());
-            let length = length.filter(|length| *length <= REQUEST_BYTES_MAX && header("transfer-encoding").is_none());
-            let length: usize = length.ok_or_else(|| invalid("the request is too long, or lacks its length"))?;
+        if let httparse::Status::Complete(start) = request
+            .parse(&bytes)
+            .map_err(|e| invalid(format!("this is no HTTP: {e}")))?
+        {
+            let header = |name: &str| {
+                request
+                    .headers
+                    .iter()
+                    .find(|header| header.name.eq_ignore_ascii_case(name))
+            };
+            let length = header("content-length")
+                .map_or(Some(0), |own| str::from_utf8(own.value).ok()?.parse().ok());
+            let length = length.filter(|length| {
+                *length <= REQUEST_BYTES_MAX && header("transfer-encoding").is_none()
+            });
+            let length: usize =
+                length.ok_or_else(|| invalid("the request is too long, or lacks its length"))?;
             if let Some(body) = bytes.get(start..start + length).map(<[u8]>::trim_ascii) {
-                let body = if body.is_empty() { Ok(Value::Null) } else { serde_json::from_slice(body) };
-                let body = body.map_err(|error| invalid(format!("the request is no JSON: {error}")))?;
+                let body = if body.is_empty() {
+                    Ok(Value::Null)
+                } else {
+                    serde_json::from_slice(body)
+                };
+                let body =
+                    body.map_err(|error| invalid(format!("the request is no JSON: {error}")))?;
                 return Ok((request.path.unwrap_or_default().into(), body));
             }
         } else if bytes.len() > REQUEST_BYTES_MAX {
             return Err(invalid("the request is too long"));
         }
-        match stream.read(&mut piece).context(|| "cannot read the request".into())? {
+        match stream
+            .read(&mut piece)
+            .context(|| "cannot read the request".into())?
+        {
             0 => return Err(invalid("the request has no end")),
             count => bytes.extend_from_slice(&piece[..count]),
         }
@@ -100,9 +140,15 @@ impl Plugin {
     fn accept(self: Arc<Self>) {
         while !self.is_stopped.load(Ordering::Relaxed) {
             // Each call has a reference.
-            let stream = (Arc::strong_count(&self) < CALLS_MAX + 2).then(|| self.listener.accept().ok()).flatten();
+            let stream = (Arc::strong_count(&self) < CALLS_MAX + 2)
+                .then(|| self.listener.accept().ok())
+                .flatten();
             let this = self.clone();
-            if stream.is_none_or(|(stream, _)| std::thread::Builder::new().spawn(move || this.converse(stream)).is_err()) {
+            if stream.is_none_or(|(stream, _)| {
+                std::thread::Builder::new()
+                    .spawn(move || this.converse(stream))
+                    .is_err()
+            }) {
                 std::thread::sleep(RETRY);
             }
         }
@@ -111,32 +157,57 @@ impl Plugin {
     fn converse(&self, mut stream: UnixStream) -> io::Result<()> {
         stream.set_read_timeout(Some(SILENCE_MAX))?;
         stream.set_write_timeout(Some(SILENCE_MAX))?;
-        let (status, answer) = match read_request(&mut stream).and_then(|(path, body)| self.answer(&path, &body)) {
-            Ok(answer) => ("200 OK", answer.to_string()),
-            Err(error) => ("500 Internal Server Error", json!({ "Err": error.message }).to_string()),
-        };
+        let (status, answer) =
+            match read_request(&mut stream).and_then(|(path, body)| self.answer(&path, &body)) {
+                Ok(answer) => ("200 OK", answer.to_string()),
+                Err(error) => (
+                    "500 Internal Server Error",
+                    json!({ "Err": error.message }).to_string(),
+                ),
+            };
         let head = "Content-Type: application/vnd.docker.plugins.v1.2+json\r\nConnection: close";
-        stream.write_all(format!("HTTP/1.1 {status}\r\n{head}\r\nContent-Length: {}\r\n\r\n{answer}", answer.len()).as_bytes())
+        stream.write_all(
+            format!(
+                "HTTP/1.1 {status}\r\n{head}\r\nContent-Length: {}\r\n\r\n{answer}",
+                answer.len()
+            )
+            .as_bytes(),
+        )
     }
 
     fn answer(&self, path: &str, body: &Value) -> Result<Value> {
         let name = || Name::new(FS_NAME, body["Name"].as_str().unwrap_or_default());
-        let user = |name: &Name| Client::Docker.user(format!("{name}/{}", body["ID"].as_str().unwrap_or_default()).as_bytes());
+        let user = |name: &Name| {
+            Client::Docker
+                .user(format!("{name}/{}", body["ID"].as_str().unwrap_or_default()).as_bytes())
+        };
         match path {
             "/Plugin.Activate" => return Ok(json!({ "Implements": ["VolumeDriver"] })),
-            "/VolumeDriver.Capabilities" => return Ok(json!({ "Capabilities": { "Scope": "global" } })),
+            "/VolumeDriver.Capabilities" => {
+                return Ok(json!({ "Capabilities": { "Scope": "global" } }));
+            }
             "/VolumeDriver.List" => {
-                return Ok(json!({ "Volumes": Vec::from_iter(self.names()?.iter().map(|name| json!({ "Name": name }))) }));
+                return Ok(
+                    json!({ "Volumes": Vec::from_iter(self.names()?.iter().map(|name| json!({ "Name": name }))) }),
+                );
             }
             "/VolumeDriver.Get" => return self.describe(&name()?),
-            "/VolumeDriver.Path" => return Ok(json!({ "Mountpoint": self.volumes.path(&Handle::Volume(name()?))? })),
+            "/VolumeDriver.Path" => {
+                return Ok(json!({ "Mountpoint": self.volumes.path(&Handle::Volume(name()?))? }));
+            }
             "/VolumeDriver.Mount" => {
                 let name = name()?;
                 self.names()?;
-                let path = self.volumes.lend(&Handle::Volume(name.clone()), &user(&name), clock::now() + UNUSED_MAX)?;
+                let path = self.volumes.lend(
+                    &Handle::Volume(name.clone()),
+                    &user(&name),
+                    clock::now() + UNUSED_MAX,
+                )?;
                 return Ok(json!({ "Mountpoint": path }));
             }
-            "/VolumeDriver.Unmount" => name().and_then(|name| self.take_back(&name, Some(&user(&name))))?,
+            "/VolumeDriver.Unmount" => {
+                name().and_then(|name| self.take_back(&name, Some(&user(&name))))?
+            }
             "/VolumeDriver.Create" => self.create(&name()?, &body["Opts"])?,
             "/VolumeDriver.Remove" => self.remove(&name()?)?,
             _ => return Err(invalid(format!("this plugin has no call {path:?}"))),
@@ -144,60 +215,119 @@ impl Plugin {
         Ok(json!({}))
     }
 
-    /// The names of the volumes. While the daemon is down, these are the ones that this node has seen last.
+    /// The names of the volumes. While the daemon is down, these are the ones that this node has
+    /// seen last.
     fn names(&self) -> Result<Vec<String>> {
         // A boot empties `run_dir`, and Docker may start before the daemon.
         let file = self.volumes.site.settings.with_file_name("docker-names");
-        let listed = self.volumes.names(FS_NAME).map(|names| String::from_iter(names.iter().map(|name| format!("{name}\n"))));
+        let listed = self
+            .volumes
+            .names(FS_NAME)
+            .map(|names| String::from_iter(names.iter().map(|name| format!("{name}\n"))));
         let _one = self.noting.lock();
         let known = std::fs::read_to_string(&file).ok();
-        if let Some(listed) = listed.as_ref().ok().filter(|listed| known.as_ref() != Some(listed)) {
+        if let Some(listed) = listed
+            .as_ref()
+            .ok()
+            .filter(|listed| known.as_ref() != Some(listed))
+        {
             let new = file.with_extension("new");
-            let write = |mut new: std::fs::File| new.write_all(listed.as_bytes()).and_then(|()| new.sync_all());
-            let _ = std::fs::File::create(&new).and_then(write).and_then(|()| std::fs::rename(new, &file));
+            let write = |mut new: std::fs::File| {
+                new.write_all(listed.as_bytes())
+                    .and_then(|()| new.sync_all())
+            };
+            let _ = std::fs::File::create(&new)
+                .and_then(write)
+                .and_then(|()| std::fs::rename(new, &file));
         }
-        Ok(listed.or_else(|error| known.ok_or(error))?.lines().map(String::from).collect())
+        Ok(listed
+            .or_else(|error| known.ok_or(error))?
+            .lines()
+            .map(String::from)
+            .collect())
     }
 
     fn describe(&self, name: &Name) -> Result<Value> {
         let is_known = self.names()?.iter().any(|known| known == name.name());
         match self.volumes.path(&Handle::Volume(name.clone())) {
             Ok(path) => Ok(json!({ "Volume": { "Name": name.name(), "Mountpoint": path } })),
-            Err(error) if is_known && error.kind != Kind::NotFound => Ok(json!({ "Volume": { "Name": name.name() } })),
+            Err(error) if is_known && error.kind != Kind::NotFound => {
+                Ok(json!({ "Volume": { "Name": name.name() } }))
+            }
             Err(error) => Err(error),
         }
     }
 
     fn create(&self, name: &Name, options: &Value) -> Result<()> {
-        let (mut spec, mut from) = (Spec { owner: Client::Docker.name().into(), ..Spec::default() }, None::<Handle>);
+        let (mut spec, mut from) = (
+            Spec {
+                owner: Client::Docker.name().into(),
+                ..Spec::default()
+            },
+            None::<Handle>,
+        );
         for (key, value) in options.as_object().into_iter().flatten() {
-            let value = value.as_str().ok_or_else(|| invalid(format!("the option {key:?} is no text")))?;
-            let flag = || value.parse::<bool>().map_err(|_| invalid(format!("the option {key} is true or false, not {value:?}")));
+            let value = value
+                .as_str()
+                .ok_or_else(|| invalid(format!("the option {key:?} is no text")))?;
+            let flag = || {
+                value.parse::<bool>().map_err(|_| {
+                    invalid(format!("the option {key} is true or false, not {value:?}"))
+                })
+            };
             match &**key {
                 "size" => spec.size_bytes = Some(self.volumes.daemon.parse_size(value)?),
                 "exclusive" => spec.is_exclusive = flag()?,
                 "restart" => spec.never_restarts = !flag()?,
                 "from" => from = Some(value.parse()?),
-                _ => return Err(invalid(format!("a volume has no option {key:?}; it has size, exclusive, restart and from"))),
+                _ => {
+                    return Err(invalid(format!(
+                        "a volume has no option {key:?}; it has size, exclusive, restart and from"
+                    )));
+                }
             }
         }
-        // The nodes of a swarm all create the same volume. But a database must not take a shared one for its own.
-        if !self.volumes.create(name, &spec, from.as_ref())? && spec.is_exclusive && !self.volumes.spec(name)?.is_exclusive {
-            return Err(invalid(format!("the volume {name} exists already, and is not exclusive")));
+        // The nodes of a swarm all create the same volume. But a database must not take a shared
+        // one for its own.
+        if !self.volumes.create(name, &spec, from.as_ref())?
+            && spec.is_exclusive
+            && !self.volumes.spec(name)?.is_exclusive
+        {
+            return Err(invalid(format!(
+                "the volume {name} exists already, and is not exclusive"
+            )));
         }
         self.names().map(drop)
     }
 
     fn remove(&self, name: &Name) -> Result<()> {
-        if let Ok(Spec { kubernetes: Some(_), owner, .. }) = self.volumes.spec(name) {
-            return Err(invalid(format!("the volume {name} belongs to the claim {owner:?} of Kubernetes")));
+        if let Ok(Spec {
+            kubernetes: Some(_),
+            owner,
+            ..
+        }) = self.volumes.spec(name)
+        {
+            return Err(invalid(format!(
+                "the volume {name} belongs to the claim {owner:?} of Kubernetes"
+            )));
         }
         // Docker asks only if none of its containers has the volume.
         self.take_back(name, None)?;
         // A removal would evict a node that is down, whose containers still need the volume.
         let handle = Handle::Volume(name.clone());
-        if let Some(dir) = self.volumes.open(&handle).ok().and_then(|opened| opened.dir.ino().ok()) {
-            let tenants = Vec::from_iter(self.volumes.daemon.tenancies(FS_NAME)?.into_iter().filter(|own| own.dir == dir));
+        if let Some(dir) = self
+            .volumes
+            .open(&handle)
+            .ok()
+            .and_then(|opened| opened.dir.ino().ok())
+        {
+            let tenants = Vec::from_iter(
+                self.volumes
+                    .daemon
+                    .tenancies(FS_NAME)?
+                    .into_iter()
+                    .filter(|own| own.dir == dir),
+            );
             if !tenants.is_empty() {
                 return Err(in_use(&handle, &tenants));
             }
@@ -206,19 +336,30 @@ impl Plugin {
         self.names().map(drop)
     }
 
-    /// Ends one record of a volume, or all. `docker cp` unmounts in the name of a container that still runs. So the last record
-    /// stays until no container has the volume.
+    /// Ends one record of a volume, or all. `docker cp` unmounts in the name of a container that
+    /// still runs. So the last record stays until no container has the volume.
     fn take_back(&self, name: &Name, user: Option<&str>) -> Result<()> {
         let handle = Handle::Volume(name.clone());
         let mut records = self.volumes.records()?;
         records.retain(|record| record.client == Client::Docker && record.bind.handle == handle);
         let containers = containers::namespaces(&records)?;
-        for record in records.iter().filter(|record| user.is_none_or(|user| user == record.user)) {
+        for record in records
+            .iter()
+            .filter(|record| user.is_none_or(|user| user == record.user))
+        {
             let bind_lock = self.volumes.bind_lock(&record.user)?;
-            let users = containers.iter().filter(|container| container.uses(record)).count();
-            let is_wanted = |other: &&Record| other.user != record.user && other.expires != Some(Duration::ZERO);
+            let users = containers
+                .iter()
+                .filter(|container| container.uses(record))
+                .count();
+            let is_wanted = |other: &&Record| {
+                other.user != record.user && other.expires != Some(Duration::ZERO)
+            };
             if users > records.iter().filter(is_wanted).count() || users > 0 && user.is_none() {
-                self.volumes.note(&Record { expires: Some(Duration::ZERO), ..record.clone() })?;
+                self.volumes.note(&Record {
+                    expires: Some(Duration::ZERO),
+                    ..record.clone()
+                })?;
             } else {
                 self.volumes.end(record, &bind_lock)?;
             }

@@ -11,16 +11,32 @@ impl Engine {
     }
 
     fn send(&self, request: &[u8]) -> std::result::Result<Value, String> {
-        let (mut stream, mut answer) = (UnixStream::connect(&self.0.site.docker_socket).unwrap(), String::new());
-        stream.write_all(request).and_then(|()| stream.read_to_string(&mut answer)).unwrap();
+        let (mut stream, mut answer) = (
+            UnixStream::connect(&self.0.site.docker_socket).unwrap(),
+            String::new(),
+        );
+        stream
+            .write_all(request)
+            .and_then(|()| stream.read_to_string(&mut answer))
+            .unwrap();
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
         let body: Value = serde_json::from_str(body).unwrap();
-        if head.starts_with("HTTP/1.1 200 ") { Ok(body) } else { Err(body["Err"].as_str().unwrap().into()) }
+        if head.starts_with("HTTP/1.1 200 ") {
+            Ok(body)
+        } else {
+            Err(body["Err"].as_str().unwrap().into())
+        }
     }
 
     fn call(&self, call: &str, body: &Value) -> std::result::Result<Value, String> {
         let body = body.to_string();
-        self.send(format!("POST /VolumeDriver.{call} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
+        self.send(
+            format!(
+                "POST /VolumeDriver.{call} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            )
+            .as_bytes(),
+        )
     }
 
     fn on(&self, call: &str, id: &str) -> std::result::Result<Value, String> {
@@ -36,7 +52,11 @@ impl Engine {
 fn engines() -> (Fake, Engine, Engine) {
     let fake = Fake::new();
     let (one, two) = (Engine::new(&fake, "n1"), Engine::new(&fake, "n2"));
-    one.call("Create", &json!({ "Name": "db", "Opts": { "exclusive": "true", "size": "2000000" } })).unwrap();
+    one.call(
+        "Create",
+        &json!({ "Name": "db", "Opts": { "exclusive": "true", "size": "2000000" } }),
+    )
+    .unwrap();
     (fake, one, two)
 }
 
@@ -44,14 +64,23 @@ fn engines() -> (Fake, Engine, Engine) {
 fn an_exclusive_volume_has_one_node() {
     let (fake, one, two) = engines();
     let path = fake.dir(FS_NAME).join("volumes/db/data");
-    ["a", "a", "b"].into_iter().for_each(|id| assert_eq!(one.on("Mount", id), Ok(json!({ "Mountpoint": path }))));
+    ["a", "a", "b"]
+        .into_iter()
+        .for_each(|id| assert_eq!(one.on("Mount", id), Ok(json!({ "Mountpoint": path }))));
     one.on("Unmount", "a").unwrap();
-    assert!(["Mount", "Remove"].iter().all(|call| two.on(call, "c").unwrap_err().ends_with("another node: n1")));
+    assert!(
+        ["Mount", "Remove"]
+            .iter()
+            .all(|call| two.on(call, "c").unwrap_err().ends_with("another node: n1"))
+    );
     one.on("Unmount", "b").unwrap();
     two.on("Mount", "c").unwrap();
     // The engine has crashed, and has forgotten its mount.
     two.on("Remove", "").unwrap();
-    assert_eq!((one.call("List", &Value::Null), fake.state().tenancies.len()), (Ok(json!({ "Volumes": [] })), 0));
+    assert_eq!(
+        (one.call("List", &Value::Null), fake.state().tenancies.len()),
+        (Ok(json!({ "Volumes": [] })), 0)
+    );
 }
 
 #[test]
@@ -80,9 +109,17 @@ fn volumes_stay_known_after_a_boot() {
 fn no_crash_leaves_a_tenancy() {
     for steps in 0.. {
         let (fake, one, _two) = engines();
-        let has_crashed = crash_after(steps, || _ = one.0.lend(&"db".parse().unwrap(), "docker-1", Duration::ZERO).unwrap());
+        let has_crashed = crash_after(steps, || {
+            _ = one
+                .0
+                .lend(&"db".parse().unwrap(), "docker-1", Duration::ZERO)
+                .unwrap()
+        });
         one.heal();
-        assert!(fake.state().tenancies.is_empty() && one.0.records() == Ok(Vec::new()), "step {steps}");
+        assert!(
+            fake.state().tenancies.is_empty() && one.0.records() == Ok(Vec::new()),
+            "step {steps}"
+        );
         if !has_crashed {
             break;
         }
@@ -95,7 +132,10 @@ fn a_lost_tenancy_waits_for_its_successor() {
     one.on("Mount", "a").unwrap();
     fake.state().tenancies[0].1.is_held = false;
     two.on("Mount", "b").unwrap();
-    assert_eq!(one.heal(), ["the users of db get errors: the volume db is in use on another node: n2"]);
+    assert_eq!(
+        one.heal(),
+        ["the users of db get errors: the volume db is in use on another node: n2"]
+    );
     two.on("Unmount", "b").unwrap();
     assert!(one.on("Mount", "c").unwrap_err().ends_with("stop them"));
     assert!(one.heal().is_empty() && one.on("Mount", "c").is_ok());
@@ -104,22 +144,59 @@ fn a_lost_tenancy_waits_for_its_successor() {
 #[test]
 fn bad_requests_get_clear_errors() {
     let (fake, one, _two) = engines();
-    one.0.create(&"pvc".parse().unwrap(), &Spec { kubernetes: Some(true.into()), ..Spec::default() }, None).unwrap();
+    one.0
+        .create(
+            &"pvc".parse().unwrap(),
+            &Spec {
+                kubernetes: Some(true.into()),
+                ..Spec::default()
+            },
+            None,
+        )
+        .unwrap();
     for (call, body, error) in [
         ("Create", json!({ "Name": "../a" }), "cannot be the name"),
         ("Create", json!({ "Name": "data:a" }), "cannot be the name"),
-        ("Create", json!({ "Name": "a", "Opts": { "sise": "1G" } }), "no option \"sise\""),
-        ("Create", json!({ "Name": "a", "Opts": { "exclusive": "yes" } }), "true or false"),
-        ("Create", json!({ "Name": "a", "Opts": { "from": "none" } }), "no volume none"),
-        ("Create", json!({ "Name": "pvc", "Opts": { "exclusive": "true" } }), "not exclusive"),
+        (
+            "Create",
+            json!({ "Name": "a", "Opts": { "sise": "1G" } }),
+            "no option \"sise\"",
+        ),
+        (
+            "Create",
+            json!({ "Name": "a", "Opts": { "exclusive": "yes" } }),
+            "true or false",
+        ),
+        (
+            "Create",
+            json!({ "Name": "a", "Opts": { "from": "none" } }),
+            "no volume none",
+        ),
+        (
+            "Create",
+            json!({ "Name": "pvc", "Opts": { "exclusive": "true" } }),
+            "not exclusive",
+        ),
         ("Remove", json!({ "Name": "pvc" }), "Kubernetes"),
         ("Mount", json!([1]), "cannot be the name"),
         ("Other", Value::Null, "no call"),
     ] {
-        assert!(one.call(call, &body).unwrap_err().contains(error), "{call} {body}");
+        assert!(
+            one.call(call, &body).unwrap_err().contains(error),
+            "{call} {body}"
+        );
     }
-    assert!(one.send(b"POST / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n").unwrap_err().contains("too long"));
-    assert!(read_request(&mut b"POST /".chain(io::repeat(b'a'))).unwrap_err().message.contains("too long"));
+    assert!(
+        one.send(b"POST / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n")
+            .unwrap_err()
+            .contains("too long")
+    );
+    assert!(
+        read_request(&mut b"POST /".chain(io::repeat(b'a')))
+            .unwrap_err()
+            .message
+            .contains("too long")
+    );
     assert_eq!(one.0.names(FS_NAME).unwrap().len(), 2);
     std::fs::remove_file(&one.0.site.docker_socket).unwrap();
     assert!(one.1.must_start_again() && fake.state().tenancies.is_empty());

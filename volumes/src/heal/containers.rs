@@ -1,5 +1,5 @@
-//! Finds the containers of this machine with their mounts, and kills them. It works for every runtime that puts a container's id into
-//! its control group.
+//! Finds the containers of this machine with their mounts, and kills them. It works for every
+//! runtime that puts a container's id into its control group.
 //!
 //! Invariant: the search reads only `/proc`, so no dead or frozen mount delays it.
 
@@ -15,7 +15,8 @@ use std::time::Duration;
 
 /// The kubelet's directory with the binds of parts of volumes.
 pub(super) const SUBPATHS: &str = "volume-subpaths";
-/// A monitor that mounts the machine's root has copies of the binds in these directories. It does not use their volumes.
+/// A monitor that mounts the machine's root has copies of the binds in these directories. It does
+/// not use their volumes.
 const KUBELET_DIRS: [&str; 2] = ["kubernetes.io~csi", SUBPATHS];
 /// The unit of the times in `/proc`.
 const TICK: Duration = Duration::from_millis(10);
@@ -38,26 +39,37 @@ pub(super) fn id_in(group: &str) -> Option<&str> {
 }
 
 fn id_of(pid: u32) -> Option<String> {
-    String::from_utf8_lossy(&procfs::read(pid, "cgroup")?).lines().find_map(id_in).map(String::from)
+    String::from_utf8_lossy(&procfs::read(pid, "cgroup")?)
+        .lines()
+        .find_map(id_in)
+        .map(String::from)
 }
 
-/// A service with `PrivateTmp` has the machine's root, and a copy of each mount. It would keep a tenancy for as long as it runs.
+/// A service with `PrivateTmp` has the machine's root, and a copy of each mount. It would keep a
+/// tenancy for as long as it runs.
 fn without_copies(mut mounts: Vec<Mounted>, own: &[Mounted]) -> Vec<Mounted> {
-    let is_copy =
-        |mount: &Mounted| own.iter().any(|own| (own.device, &own.dir, &own.root) == (mount.device, &mount.dir, &mount.root));
-    if mounts.iter().any(|mount| mount.dir == Path::new("/") && is_copy(mount)) {
+    let is_copy = |mount: &Mounted| {
+        own.iter()
+            .any(|own| (own.device, &own.dir, &own.root) == (mount.device, &mount.dir, &mount.root))
+    };
+    if mounts
+        .iter()
+        .any(|mount| mount.dir == Path::new("/") && is_copy(mount))
+    {
         mounts.retain(|mount| !is_copy(mount));
     }
     mounts
 }
 
-/// The other mount namespaces that have a mount on one of the records' devices. These have no id. A tenancy must also outlast the
-/// container of a runtime that names its control groups differently.
+/// The other mount namespaces that have a mount on one of the records' devices. These have no id. A
+/// tenancy must also outlast the container of a runtime that names its control groups differently.
 pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
     if records.is_empty() {
         return Ok(Vec::new());
     }
-    let all = procfs::processes().ok_or(std::io::ErrorKind::NotFound).context(|| "cannot list the processes".into())?;
+    let all = procfs::processes()
+        .ok_or(std::io::ErrorKind::NotFound)
+        .context(|| "cannot list the processes".into())?;
     let mut namespaces = BTreeMap::<PathBuf, Vec<u32>>::new();
     for pid in all {
         if let Some(namespace) = procfs::link(pid, "ns/mnt") {
@@ -68,8 +80,15 @@ pub(crate) fn namespaces(records: &[Record]) -> Result<Vec<Container>> {
     let own = table()?;
     let describe = |(namespace, processes): (PathBuf, Vec<u32>)| {
         let mounts = without_copies(processes.iter().find_map(|pid| mounts::of(pid).ok())?, &own);
-        let is_meant = mounts.iter().any(|mount| records.iter().any(|record| record.device() == mount.device));
-        is_meant.then_some(Container { id: String::new(), processes, namespace, mounts })
+        let is_meant = mounts
+            .iter()
+            .any(|mount| records.iter().any(|record| record.device() == mount.device));
+        is_meant.then_some(Container {
+            id: String::new(),
+            processes,
+            namespace,
+            mounts,
+        })
     };
     Ok(namespaces.into_iter().filter_map(describe).collect())
 }
@@ -80,22 +99,40 @@ pub(crate) fn find(records: &[Record]) -> Result<Vec<Container>> {
     let (own_id, mut found) = (id_of(std::process::id()), Vec::new());
     for whole in namespaces(records)? {
         let mut by_id = BTreeMap::<String, Vec<u32>>::new();
-        for (id, pid) in whole.processes.iter().filter_map(|pid| Some((id_of(*pid)?, *pid))) {
+        for (id, pid) in whole
+            .processes
+            .iter()
+            .filter_map(|pid| Some((id_of(*pid)?, *pid)))
+        {
             by_id.entry(id).or_default().push(pid);
         }
-        let inner = by_id.into_iter().filter(|(id, _)| Some(id) != own_id.as_ref());
-        found.extend(inner.map(|(id, processes)| Container { id, processes, ..whole.clone() }));
+        let inner = by_id
+            .into_iter()
+            .filter(|(id, _)| Some(id) != own_id.as_ref());
+        found.extend(inner.map(|(id, processes)| Container {
+            id,
+            processes,
+            ..whole.clone()
+        }));
     }
     Ok(found)
 }
 
-/// Whether a process that [`find`] omits has the directory of a record. The driver cannot end it, so a fence must stay.
+/// Whether a process that [`find`] omits has the directory of a record. The driver cannot end it,
+/// so a fence must stay.
 pub(super) fn has_unknown_user(record: &Record) -> Result<bool> {
     let own_id = id_of(std::process::id());
     let is_unknown = |pid: u32| id_of(pid).is_none_or(|id| Some(id) == own_id);
     // A process that has just ended has no id either.
-    let has_unknown = |whole: &Container| whole.processes.iter().any(|pid| is_unknown(*pid) && whole.has(*pid));
-    Ok(namespaces(std::slice::from_ref(record))?.iter().any(|whole| whole.uses(record) && has_unknown(whole)))
+    let has_unknown = |whole: &Container| {
+        whole
+            .processes
+            .iter()
+            .any(|pid| is_unknown(*pid) && whole.has(*pid))
+    };
+    Ok(namespaces(std::slice::from_ref(record))?
+        .iter()
+        .any(|whole| whole.uses(record) && has_unknown(whole)))
 }
 
 /// Kills containers until no process is left. Returns false if one survives.
@@ -113,27 +150,41 @@ pub(super) fn end(containers: &[Container]) -> bool {
 impl Container {
     /// The mount through which it uses the directory of a record.
     pub(crate) fn mount_of(&self, record: &Record) -> Option<&Mounted> {
-        let is_copy = |mount: &Mounted| mount.dir.iter().any(|step| KUBELET_DIRS.iter().any(|name| step == *name));
-        self.mounts.iter().find(|mount| record.is_shown_by(mount) && !is_copy(mount))
+        let is_copy = |mount: &Mounted| {
+            mount
+                .dir
+                .iter()
+                .any(|step| KUBELET_DIRS.iter().any(|name| step == *name))
+        };
+        self.mounts
+            .iter()
+            .find(|mount| record.is_shown_by(mount) && !is_copy(mount))
     }
 
     pub(crate) fn uses(&self, record: &Record) -> bool {
         self.mount_of(record).is_some()
     }
 
-    /// Whether it belongs to the pod of a target. The kubelet gives each container files from `pods/UID`.
+    /// Whether it belongs to the pod of a target. The kubelet gives each container files from
+    /// `pods/UID`.
     pub(super) fn is_in_pod_of(&self, target: &Path) -> bool {
-        let uid =
-            target.ancestors().find(|dir| dir.parent().is_some_and(|above| above.ends_with("pods"))).and_then(Path::file_name);
-        self.mounts.iter().any(|mount| mount.root.iter().any(|step| Some(step) == uid))
+        let uid = target
+            .ancestors()
+            .find(|dir| dir.parent().is_some_and(|above| above.ends_with("pods")))
+            .and_then(Path::file_name);
+        self.mounts
+            .iter()
+            .any(|mount| mount.root.iter().any(|step| Some(step) == uid))
     }
 
     /// The path of one of its mounts, for this process.
     pub(super) fn path_of(&self, mount: &Mounted) -> PathBuf {
-        Path::new(&format!("/proc/{}/root", self.processes[0])).join(mount.dir.strip_prefix("/").unwrap_or(&mount.dir))
+        Path::new(&format!("/proc/{}/root", self.processes[0]))
+            .join(mount.dir.strip_prefix("/").unwrap_or(&mount.dir))
     }
 
-    /// Whether it ran at this time since the boot. Docker keeps the id when it starts a container again.
+    /// Whether it ran at this time since the boot. Docker keeps the id when it starts a container
+    /// again.
     pub(super) fn ran_at(&self, time: Duration) -> bool {
         self.processes
             .iter()
@@ -147,14 +198,19 @@ impl Container {
             && (self.id.is_empty() || id_of(pid).is_some_and(|id| id == self.id))
     }
 
-    /// The processes that are left, also new ones. These outlive the first one if a pod shares its process namespace.
+    /// The processes that are left, also new ones. These outlive the first one if a pod shares its
+    /// process namespace.
     fn left(&self) -> impl Iterator<Item = u32> {
-        procfs::processes().unwrap_or_else(|| self.processes.clone()).into_iter().filter(|pid| self.has(*pid))
+        procfs::processes()
+            .unwrap_or_else(|| self.processes.clone())
+            .into_iter()
+            .filter(|pid| self.has(*pid))
     }
 
     /// The runtime then starts it again, if its policy says so.
     pub(super) fn kill(&self) {
-        self.left().for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL));
+        self.left()
+            .for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL));
     }
 
     pub(super) fn is_gone(&self) -> bool {
@@ -169,8 +225,18 @@ mod tests {
     #[test]
     fn control_groups_name_their_container() {
         let [id, outer] = ["0123456789abcdef", "aaaaaaaaaaaaaaaa"].map(|digits| digits.repeat(4));
-        for group in ["/system.slice/docker-ID.scope", "/docker/OUTER/k8s.io/ID", "/kubepods.slice/cri-containerd-ID.scope/a"] {
-            assert_eq!(id_in(&format!("0::{}", group.replace("ID", &id).replace("OUTER", &outer))), Some(&*id));
+        for group in [
+            "/system.slice/docker-ID.scope",
+            "/docker/OUTER/k8s.io/ID",
+            "/kubepods.slice/cri-containerd-ID.scope/a",
+        ] {
+            assert_eq!(
+                id_in(&format!(
+                    "0::{}",
+                    group.replace("ID", &id).replace("OUTER", &outer)
+                )),
+                Some(&*id)
+            );
         }
         assert_eq!(id_in("0::/system.slice/docker.service"), None);
     }
@@ -178,18 +244,39 @@ mod tests {
     #[test]
     fn a_service_uses_no_inherited_mount() {
         let with_root = |device: &str| {
-            let lines =
-                [format!("1 0 {device} / / rw - ext4 d rw"), "2 1 0:9 /volumes/db/data /srv rw - fuse.pulsarfs d rw".into()];
+            let lines = [
+                format!("1 0 {device} / / rw - ext4 d rw"),
+                "2 1 0:9 /volumes/db/data /srv rw - fuse.pulsarfs d rw".into(),
+            ];
             Vec::from(lines.map(|line| Mounted::parse(line.as_bytes()).unwrap()))
         };
-        assert_eq!(["8:1", "0:50"].map(|device| without_copies(with_root(device), &with_root("8:1")).len()), [0, 2]);
+        assert_eq!(
+            ["8:1", "0:50"]
+                .map(|device| without_copies(with_root(device), &with_root("8:1")).len()),
+            [0, 2]
+        );
     }
 
     #[test]
     fn a_container_shows_its_pod() {
-        let mounts = vec![Mounted::parse(b"2 1 8:1 /kubelet/pods/u1/etc-hosts /etc/hosts rw - ext4 d rw").unwrap()];
-        let container = Container { id: String::new(), processes: Vec::new(), namespace: PathBuf::new(), mounts };
-        let targets = ["/k/pods/u1/volumes/v/mount", "/k/pods/u2/volumes/v/mount", "/k/mount"];
-        assert_eq!(targets.map(|target| container.is_in_pod_of(Path::new(target))), [true, false, false]);
+        let mounts = vec![
+            Mounted::parse(b"2 1 8:1 /kubelet/pods/u1/etc-hosts /etc/hosts rw - ext4 d rw")
+                .unwrap(),
+        ];
+        let container = Container {
+            id: String::new(),
+            processes: Vec::new(),
+            namespace: PathBuf::new(),
+            mounts,
+        };
+        let targets = [
+            "/k/pods/u1/volumes/v/mount",
+            "/k/pods/u2/volumes/v/mount",
+            "/k/mount",
+        ];
+        assert_eq!(
+            targets.map(|target| container.is_in_pod_of(Path::new(target))),
+            [true, false, false]
+        );
     }
 }

@@ -9,7 +9,8 @@
 //!
 //! Invariants:
 //! - A fence is lifted only after all containers that have run behind it are gone.
-//! - A record names its dead mount until the containers with that mount are killed. So a crash leaves none behind.
+//! - A record names its dead mount until the containers with that mount are killed. So a crash
+//!   leaves none behind.
 //! - A target that somebody has unmounted is never bound again. `rm -r` may be about to remove it.
 
 pub(crate) mod containers;
@@ -24,7 +25,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long a record of Docker lasts without a container. The start of a container can copy files into the volume first.
+/// How long a record of Docker lasts without a container. The start of a container can copy files
+/// into the volume first.
 pub(crate) const UNUSED_MAX: Duration = Duration::from_secs(600);
 
 /// One look at all binds.
@@ -41,10 +43,22 @@ pub(crate) struct Round<'a> {
 
 impl<'a> Round<'a> {
     /// Mends what it can. Returns a sentence for each volume that stays broken.
-    pub(crate) fn run(volumes: &'a Volumes, broken: &'a Broken, tell: &'a dyn Fn(&Bind, &str)) -> Result<Vec<String>> {
+    pub(crate) fn run(
+        volumes: &'a Volumes,
+        broken: &'a Broken,
+        tell: &'a dyn Fn(&Bind, &str),
+    ) -> Result<Vec<String>> {
         // A record that is newer than the table would seem to have lost its mount.
         let (records, table) = (volumes.records()?, binds::table()?);
-        let mut round = Round { volumes, broken, table, records, tell, killed: BTreeSet::new(), troubles: BTreeSet::new() };
+        let mut round = Round {
+            volumes,
+            broken,
+            table,
+            records,
+            tell,
+            killed: BTreeSet::new(),
+            troubles: BTreeSet::new(),
+        };
         round.end_unused()?;
         round.release_unused();
         if !broken.is_restoring {
@@ -59,29 +73,50 @@ impl<'a> Round<'a> {
     /// Locks the bind of a record, unless the record has changed since the round began.
     fn bind_lock(&self, record: &Record) -> Option<BindLock<'a>> {
         let volumes = self.volumes;
-        volumes.try_lock_bind(&record.user).filter(|_| volumes.record(&record.user).is_ok_and(|now| now.as_ref() == Some(record)))
+        volumes.try_lock_bind(&record.user).filter(|_| {
+            volumes
+                .record(&record.user)
+                .is_ok_and(|now| now.as_ref() == Some(record))
+        })
     }
 
     fn complain(&mut self, record: &Record, error: &Error) {
-        self.troubles.insert(format!("the users of {} get errors: {error}", record.bind.handle));
+        self.troubles.insert(format!(
+            "the users of {} get errors: {error}",
+            record.bind.handle
+        ));
     }
 
     fn end_unused(&mut self) -> Result<()> {
         let now = clock::now();
         let is_suspect = |record: &&Record| match record.expires {
             Some(expires) => expires <= now,
-            None => mounts::on(&self.table, &record.bind.target).next().is_none(),
+            None => mounts::on(&self.table, &record.bind.target)
+                .next()
+                .is_none(),
         };
         let suspects = Vec::from_iter(self.records.iter().filter(is_suspect).cloned());
         let containers = containers::namespaces(&suspects)?;
         for record in suspects {
-            let Some(bind_lock) = self.bind_lock(&record) else { continue };
-            if record.tenancy.is_some() && containers.iter().any(|container| container.uses(&record)) {
-                // Zero marks a record that Docker has given up, and that only waits for its container.
+            let Some(bind_lock) = self.bind_lock(&record) else {
+                continue;
+            };
+            if record.tenancy.is_some()
+                && containers.iter().any(|container| container.uses(&record))
+            {
+                // Zero marks a record that Docker has given up, and that only waits for its
+                // container.
                 if record.expires.is_some_and(|expires| !expires.is_zero()) {
-                    self.volumes.note(&Record { expires: Some(now + UNUSED_MAX), ..record })?;
+                    self.volumes.note(&Record {
+                        expires: Some(now + UNUSED_MAX),
+                        ..record
+                    })?;
                 }
-            } else if record.expires.is_some() || mounts::on(&binds::table()?, &record.bind.target).next().is_none() {
+            } else if record.expires.is_some()
+                || mounts::on(&binds::table()?, &record.bind.target)
+                    .next()
+                    .is_none()
+            {
                 self.volumes.end(&record, &bind_lock)?;
             }
         }
@@ -93,12 +128,22 @@ impl<'a> Round<'a> {
     fn release_unused(&self) {
         let (Volumes { daemon, .. }, own) = (self.volumes, own_prefix());
         let is_ours = |user: &str| Client::of(user).is_some() || user.starts_with(&own);
-        for fs in
-            BTreeSet::from_iter(self.broken.live.iter().map(|(fs, _)| fs).chain(self.broken.fenced.iter().map(|(fs, _)| fs)))
-        {
+        for fs in BTreeSet::from_iter(
+            self.broken
+                .live
+                .iter()
+                .map(|(fs, _)| fs)
+                .chain(self.broken.fenced.iter().map(|(fs, _)| fs)),
+        ) {
             let all = daemon.tenancies(fs).unwrap_or_default();
-            for tenancy in all.iter().filter(|tenancy| tenancy.is_here && is_ours(&tenancy.user)) {
-                if self.records.iter().all(|record| record.user != tenancy.user)
+            for tenancy in all
+                .iter()
+                .filter(|tenancy| tenancy.is_here && is_ours(&tenancy.user))
+            {
+                if self
+                    .records
+                    .iter()
+                    .all(|record| record.user != tenancy.user)
                     && let Some(_bind_lock) = self.volumes.try_lock_bind(&tenancy.user)
                     && self.volumes.record(&tenancy.user) == Ok(None)
                 {
@@ -108,49 +153,87 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// A release that has failed can still take effect after the next bind of its user. Nothing would keep other nodes out then.
+    /// A release that has failed can still take effect after the next bind of its user. Nothing
+    /// would keep other nodes out then.
     fn take_missing(&mut self) {
         let daemon = &self.volumes.daemon;
         let is_bound = |record: &&Record| match record.client {
-            Client::Kubernetes => mounts::on(&self.table, &record.bind.target).next().is_some(),
+            Client::Kubernetes => mounts::on(&self.table, &record.bind.target)
+                .next()
+                .is_some(),
             client => client == Client::Docker,
         };
-        let tenants = Vec::from_iter(self.records.iter().filter(is_bound).filter_map(|record| Some((record, record.tenancy?))));
+        let tenants = Vec::from_iter(
+            self.records
+                .iter()
+                .filter(is_bound)
+                .filter_map(|record| Some((record, record.tenancy?))),
+        );
         for fs in BTreeSet::from_iter(tenants.iter().map(|(record, _)| record.bind.handle.fs())) {
-            let Ok(all) = daemon.tenancies(fs) else { continue };
-            let users = BTreeSet::from_iter(all.iter().filter(|own| own.is_here).map(|own| &own.user));
-            for (record, dir) in tenants.iter().filter(|(own, _)| own.bind.handle.fs() == fs && !users.contains(&own.user)) {
-                let (Some(_bind_lock), handle) = (self.bind_lock(record), &record.bind.handle) else { continue };
+            let Ok(all) = daemon.tenancies(fs) else {
+                continue;
+            };
+            let users =
+                BTreeSet::from_iter(all.iter().filter(|own| own.is_here).map(|own| &own.user));
+            for (record, dir) in tenants
+                .iter()
+                .filter(|(own, _)| own.bind.handle.fs() == fs && !users.contains(&own.user))
+            {
+                let (Some(_bind_lock), handle) = (self.bind_lock(record), &record.bind.handle)
+                else {
+                    continue;
+                };
                 let error = match daemon.take(fs, *dir, &record.user, record.bind.access, None) {
                     Ok(grant) if grant.in_the_way.is_empty() => continue,
                     Ok(grant) => in_use(handle, &grant.in_the_way),
                     Err(error) => error,
                 };
-                self.troubles.insert(format!("the users of {handle} keep no other node out: {error}"));
+                self.troubles.insert(format!(
+                    "the users of {handle} keep no other node out: {error}"
+                ));
             }
         }
     }
 
     /// Whether all binds of a container's volumes allow its restart.
     fn may_restart(&self, container: &Container) -> bool {
-        let used = Vec::from_iter(self.records.iter().filter(|own| own.client != Client::Mount && container.uses(own)));
+        let used = Vec::from_iter(
+            self.records
+                .iter()
+                .filter(|own| own.client != Client::Mount && container.uses(own)),
+        );
         !used.is_empty() && used.iter().all(|record| record.bind.restarts)
     }
 
     fn kill(&mut self, container: &Container, record: &Record, why: &str) {
         container.kill();
         if self.killed.insert(container.id.clone()) {
-            let text = format!("killed the container {:.12} with the volume {}, because {why}", container.id, record.bind.handle);
+            let text = format!(
+                "killed the container {:.12} with the volume {}, because {why}",
+                container.id, record.bind.handle
+            );
             self.volumes.daemon.event(true, &text);
-            let is_own = |own: &&Record| container.uses(own) && container.is_in_pod_of(&own.bind.target);
-            self.records.iter().find(is_own).into_iter().for_each(|own| (self.tell)(&own.bind, why));
+            let is_own =
+                |own: &&Record| container.uses(own) && container.is_in_pod_of(&own.bind.target);
+            self.records
+                .iter()
+                .find(is_own)
+                .into_iter()
+                .for_each(|own| (self.tell)(&own.bind, why));
         }
     }
 
     fn regain(&mut self) {
-        let is_fenced = |record: &&Record| self.broken.fenced.iter().any(|(_, user)| *user == record.user);
+        let is_fenced = |record: &&Record| {
+            self.broken
+                .fenced
+                .iter()
+                .any(|(_, user)| *user == record.user)
+        };
         for record in Vec::from_iter(self.records.iter().filter(is_fenced).cloned()) {
-            let (Some(_bind_lock), Some(dir)) = (self.bind_lock(&record), record.tenancy) else { continue };
+            let (Some(_bind_lock), Some(dir)) = (self.bind_lock(&record), record.tenancy) else {
+                continue;
+            };
             if let Err(error) = self.regain_one(&record, dir) {
                 self.complain(&record, &error);
             }
@@ -160,13 +243,25 @@ impl<'a> Round<'a> {
     fn regain_one(&mut self, record: &Record, dir: u64) -> Result<()> {
         let (daemon, Bind { handle, access, .. }) = (&self.volumes.daemon, &record.bind);
         let users = || {
-            Result::Ok(Vec::from_iter(containers::find(std::slice::from_ref(record))?.into_iter().filter(|own| own.uses(record))))
+            Result::Ok(Vec::from_iter(
+                containers::find(std::slice::from_ref(record))?
+                    .into_iter()
+                    .filter(|own| own.uses(record)),
+            ))
         };
-        if containers::has_unknown_user(record)? || !users()?.iter().all(|container| self.may_restart(container)) {
-            return Err(Error::new(Kind::InUse, "another node has used the volume; stop its containers here"));
+        if containers::has_unknown_user(record)?
+            || !users()?.iter().all(|container| self.may_restart(container))
+        {
+            return Err(Error::new(
+                Kind::InUse,
+                "another node has used the volume; stop its containers here",
+            ));
         }
         if self.volumes.open(handle)?.dir.ino().ok() != Some(dir) {
-            return Err(Error::new(Kind::NotFound, "another node has replaced the volume; stop its containers here"));
+            return Err(Error::new(
+                Kind::NotFound,
+                "another node has replaced the volume; stop its containers here",
+            ));
         }
         let grant = daemon.take(handle.fs(), dir, &record.user, *access, None)?;
         if !grant.in_the_way.is_empty() {
@@ -174,7 +269,13 @@ impl<'a> Round<'a> {
         }
         // A container that starts from now on sees all that the other node has written.
         let users = users()?;
-        users.iter().for_each(|container| self.kill(container, record, "another node has used the volume meanwhile"));
+        users.iter().for_each(|container| {
+            self.kill(
+                container,
+                record,
+                "another node has used the volume meanwhile",
+            )
+        });
         if !containers::end(&users) {
             return Err(Error::new(Kind::Busy, "a container survives SIGKILL"));
         }
@@ -182,22 +283,48 @@ impl<'a> Round<'a> {
     }
 
     fn bind_again(&mut self) -> Result<()> {
-        let is_live = |record: &&Record| self.broken.live.iter().any(|(_, device)| *device == record.device());
-        let mut dead = Vec::from_iter(self.records.iter().filter(|record| !is_live(record)).cloned());
+        let is_live = |record: &&Record| {
+            self.broken
+                .live
+                .iter()
+                .any(|(_, device)| *device == record.device())
+        };
+        let mut dead = Vec::from_iter(
+            self.records
+                .iter()
+                .filter(|record| !is_live(record))
+                .cloned(),
+        );
         if dead.is_empty() {
             return Ok(());
         }
         let containers = containers::find(&dead)?;
         // A mount that the daemon has continued since its answer must not cost a restart.
         dead.retain(|record| {
-            let own = self.table.iter().find(|mount| mount.dir == record.bind.target && record.is_shown_by(mount));
-            let inner = || containers.iter().find_map(|container| Some(container.path_of(container.mount_of(record)?)));
-            let is_covered = |own: &&Mounted| self.table.iter().any(|above| above.ids.1 == own.ids.0 && above.dir == own.dir);
-            own.filter(|own| !is_covered(own)).map(|own| own.dir.clone()).or_else(inner).is_none_or(|path| statfs(&path).is_err())
+            let own = self
+                .table
+                .iter()
+                .find(|mount| mount.dir == record.bind.target && record.is_shown_by(mount));
+            let inner = || {
+                containers
+                    .iter()
+                    .find_map(|container| Some(container.path_of(container.mount_of(record)?)))
+            };
+            let is_covered = |own: &&Mounted| {
+                self.table
+                    .iter()
+                    .any(|above| above.ids.1 == own.ids.0 && above.dir == own.dir)
+            };
+            own.filter(|own| !is_covered(own))
+                .map(|own| own.dir.clone())
+                .or_else(inner)
+                .is_none_or(|path| statfs(&path).is_err())
         });
         let mut moved = Vec::new();
         for record in dead {
-            let Some(bind_lock) = self.bind_lock(&record) else { continue };
+            let Some(bind_lock) = self.bind_lock(&record) else {
+                continue;
+            };
             match self.bind_one(&record) {
                 Ok(new) => moved.push((record, new, bind_lock)),
                 Err(error) => self.complain(&record, &error),
@@ -209,7 +336,13 @@ impl<'a> Round<'a> {
                 if self.may_restart(container) {
                     self.kill(container, &old, "its mount has ended with pulsard");
                 } else if old.client != Client::Mount {
-                    self.complain(&old, &Error::new(Kind::Failed, "their mount has ended with pulsard; restart them"));
+                    self.complain(
+                        &old,
+                        &Error::new(
+                            Kind::Failed,
+                            "their mount has ended with pulsard; restart them",
+                        ),
+                    );
                     is_done = false;
                 }
             }
@@ -223,19 +356,34 @@ impl<'a> Round<'a> {
     /// Replaces the dead mounts of a record on this machine. Returns its next state.
     fn bind_one(&self, record: &Record) -> Result<Record> {
         let opened = self.volumes.open(&record.bind.handle)?;
-        if record.tenancy.is_some_and(|dir| opened.dir.ino().ok() != Some(dir)) {
-            return Err(Error::new(Kind::NotFound, "another node has replaced the volume; stop its containers here"));
+        if record
+            .tenancy
+            .is_some_and(|dir| opened.dir.ino().ok() != Some(dir))
+        {
+            return Err(Error::new(
+                Kind::NotFound,
+                "another node has replaced the volume; stop its containers here",
+            ));
         }
         let (new, table) = (record.moved_to(&opened), binds::table()?);
-        let top = linux::mounts::visible(Vec::from_iter(mounts::on(&table, &record.bind.target).cloned()), &record.bind.target);
+        let top = linux::mounts::visible(
+            Vec::from_iter(mounts::on(&table, &record.bind.target).cloned()),
+            &record.bind.target,
+        );
         if top.is_some_and(|top| top.device != new.device()) {
             // While the target is dead, the kubelet makes no new ones.
             remove_subpaths(&record.bind.target);
             new.attach(&opened)?;
         }
         // The kubelet binds these again when it starts the container, but fails at a dead one.
-        let is_part = |mount: &&Mounted| record.is_shown_by(mount) && mount.dir.iter().any(|step| step == SUBPATHS);
-        for part in table.iter().filter(is_part).filter(|_| new.device != record.device) {
+        let is_part = |mount: &&Mounted| {
+            record.is_shown_by(mount) && mount.dir.iter().any(|step| step == SUBPATHS)
+        };
+        for part in table
+            .iter()
+            .filter(is_part)
+            .filter(|_| new.device != record.device)
+        {
             mounts::detach(&part.dir).context(|| format!("cannot unmount {:?}", part.dir))?;
         }
         Ok(new)
@@ -243,23 +391,49 @@ impl<'a> Round<'a> {
 
     fn kill_blocked(&mut self) -> Result<()> {
         let (now, broken) = (clock::now(), self.broken);
-        let is_struck = |record: &&Record| broken.blocked.iter().any(|(fs, _)| fs == record.bind.handle.fs());
+        let is_struck = |record: &&Record| {
+            broken
+                .blocked
+                .iter()
+                .any(|(fs, _)| fs == record.bind.handle.fs())
+        };
         // A restart does not help behind a fence.
-        let is_fenced = |record: &Record| broken.fenced.iter().any(|(_, user)| *user == record.user);
-        let struck = Vec::from_iter(self.records.iter().filter(is_struck).filter(|own| own.client != Client::Mount).cloned());
+        let is_fenced =
+            |record: &Record| broken.fenced.iter().any(|(_, user)| *user == record.user);
+        let struck = Vec::from_iter(
+            self.records
+                .iter()
+                .filter(is_struck)
+                .filter(|own| own.client != Client::Mount)
+                .cloned(),
+        );
         for container in containers::find(&struck)? {
             let is_meant = |blocked: &Blocked| match blocked {
                 Blocked::Process { pid, .. } => container.processes.contains(pid),
                 Blocked::Group { path, age } => {
-                    containers::id_in(path) == Some(&container.id) && container.ran_at(now.saturating_sub(*age))
+                    containers::id_in(path) == Some(&container.id)
+                        && container.ran_at(now.saturating_sub(*age))
                 }
             };
             let is_blocked = |record: &&Record| {
-                container.uses(record) && broken.blocked.iter().any(|(fs, own)| fs == record.bind.handle.fs() && is_meant(own))
+                container.uses(record)
+                    && broken
+                        .blocked
+                        .iter()
+                        .any(|(fs, own)| fs == record.bind.handle.fs() && is_meant(own))
             };
-            match struck.iter().find(is_blocked).filter(|record| !is_fenced(record)) {
-                Some(record) if self.may_restart(&container) => self.kill(&container, record, "it has lost data or a lock"),
-                Some(record) => self.complain(record, &Error::new(Kind::Failed, "they have lost data or a lock; restart them")),
+            match struck
+                .iter()
+                .find(is_blocked)
+                .filter(|record| !is_fenced(record))
+            {
+                Some(record) if self.may_restart(&container) => {
+                    self.kill(&container, record, "it has lost data or a lock")
+                }
+                Some(record) => self.complain(
+                    record,
+                    &Error::new(Kind::Failed, "they have lost data or a lock; restart them"),
+                ),
                 None => {}
             }
         }
@@ -267,11 +441,23 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Removes the points on which the kubelet has bound parts of a pod's volume. That also ends the binds that this process cannot see,
-/// because the kubelet has a mount namespace of its own. It never enters such a point.
+/// Removes the points on which the kubelet has bound parts of a pod's volume. That also ends the
+/// binds that this process cannot see, because the kubelet has a mount namespace of its own. It
+/// never enters such a point.
 fn remove_subpaths(target: &Path) {
-    let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let (Some(volume), Some(pod)) = (target.parent().and_then(Path::file_name), target.ancestors().nth(4)) else { return };
+    let entries = |dir: PathBuf| {
+        std::fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    let (Some(volume), Some(pod)) = (
+        target.parent().and_then(Path::file_name),
+        target.ancestors().nth(4),
+    ) else {
+        return;
+    };
     for point in entries(pod.join(SUBPATHS).join(volume)).flat_map(entries) {
         let _ = std::fs::remove_dir(&point).or_else(|_| std::fs::remove_file(&point));
     }

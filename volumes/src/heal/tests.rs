@@ -9,14 +9,29 @@ use std::sync::Arc;
 fn tenant() -> (Fake, Arc<Volumes>) {
     let fake = Fake::new();
     let one = fake.node("n1");
-    one.create(&"db".parse().unwrap(), &Spec { is_exclusive: true, ..Spec::default() }, None).unwrap();
-    one.lend(&"db".parse().unwrap(), "docker-1", Duration::MAX).unwrap();
+    one.create(
+        &"db".parse().unwrap(),
+        &Spec {
+            is_exclusive: true,
+            ..Spec::default()
+        },
+        None,
+    )
+    .unwrap();
+    one.lend(&"db".parse().unwrap(), "docker-1", Duration::MAX)
+        .unwrap();
     (fake, one)
 }
 
 fn heal(volumes: &Volumes) -> Vec<String> {
     let mut broken = volumes.daemon.broken().unwrap();
-    broken.live.extend(volumes.records().unwrap().iter().map(|record| (FS_NAME.into(), record.device())));
+    broken.live.extend(
+        volumes
+            .records()
+            .unwrap()
+            .iter()
+            .map(|record| (FS_NAME.into(), record.device())),
+    );
     Round::run(volumes, &broken, &|_, _| {}).unwrap()
 }
 
@@ -24,21 +39,38 @@ fn heal(volumes: &Volumes) -> Vec<String> {
 struct Guest(Child);
 
 impl Guest {
-    /// Gives it a file system that no other process has, and makes that the volume of the node's record.
+    /// Gives it a file system that no other process has, and makes that the volume of the node's
+    /// record.
     fn of(fake: &Fake, volumes: &Volumes) -> (Guest, Record) {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--propagation", "slave", "sh"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let (mut guest, dir) = (Guest(command.spawn().unwrap()), fake.dir(FS_NAME).canonicalize().unwrap());
+        command
+            .args(["--mount", "--propagation", "slave", "sh"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let (mut guest, dir) = (
+            Guest(command.spawn().unwrap()),
+            fake.dir(FS_NAME).canonicalize().unwrap(),
+        );
         guest.run(&format!("mount -t tmpfs none '{}'", dir.display()));
-        let Mounted { device, root, .. } = linux::mounts::visible(linux::mounts::of(guest.0.id()).unwrap(), &dir).unwrap();
-        let record = Record { device: (device.0, device.1), root, ..volumes.records().unwrap().remove(0) };
+        let Mounted { device, root, .. } =
+            linux::mounts::visible(linux::mounts::of(guest.0.id()).unwrap(), &dir).unwrap();
+        let record = Record {
+            device: (device.0, device.1),
+            root,
+            ..volumes.records().unwrap().remove(0)
+        };
         volumes.note(&record).unwrap();
         (guest, record)
     }
 
     fn run(&mut self, line: &str) {
         writeln!(self.0.stdin.as_mut().unwrap(), "{line} || exit; echo").unwrap();
-        assert_eq!(BufReader::new(self.0.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap(), 1);
+        assert_eq!(
+            BufReader::new(self.0.stdout.as_mut().unwrap())
+                .read_line(&mut String::new())
+                .unwrap(),
+            1
+        );
     }
 }
 
@@ -55,9 +87,15 @@ fn the_fence_outlasts_an_unknown_container() {
     let (fake, one) = tenant();
     let guest = Guest::of(&fake, &one);
     fake.state().tenancies[0].1.is_held = false;
-    assert_eq!((heal(&one).len(), fake.state().tenancies[0].1.is_held), (1, false));
+    assert_eq!(
+        (heal(&one).len(), fake.state().tenancies[0].1.is_held),
+        (1, false)
+    );
     drop(guest);
-    assert_eq!((heal(&one).len(), fake.state().tenancies[0].1.is_held), (0, true));
+    assert_eq!(
+        (heal(&one).len(), fake.state().tenancies[0].1.is_held),
+        (0, true)
+    );
 }
 
 #[test]
@@ -75,12 +113,18 @@ fn a_kill_reaches_later_processes() {
 #[test]
 fn a_bind_gets_a_missing_tenancy_back() {
     let (fake, one) = tenant();
-    let lend = || fake.node("n2").lend(&"db".parse().unwrap(), "docker-2", Duration::ZERO);
+    let lend = || {
+        fake.node("n2")
+            .lend(&"db".parse().unwrap(), "docker-2", Duration::ZERO)
+    };
     fake.state().tenancies.clear();
     assert!(heal(&one).is_empty() && lend().is_err());
     fake.state().tenancies.clear();
     lend().unwrap();
-    assert_eq!(heal(&one), ["the users of db keep no other node out: the volume db is in use on another node: n2"]);
+    assert_eq!(
+        heal(&one),
+        ["the users of db keep no other node out: the volume db is in use on another node: n2"]
+    );
 }
 
 #[test]
@@ -102,8 +146,11 @@ fn a_failed_release_blocks_no_volume() {
 #[test]
 fn only_empty_points_of_subpaths_go() {
     let pod = tempfile::tempdir().unwrap();
-    let points = ["db/main/0", "db/main/1/full", "other/main/0"].map(|point| pod.path().join(SUBPATHS).join(point));
-    points.iter().for_each(|point| std::fs::create_dir_all(point).unwrap());
+    let points = ["db/main/0", "db/main/1/full", "other/main/0"]
+        .map(|point| pod.path().join(SUBPATHS).join(point));
+    points
+        .iter()
+        .for_each(|point| std::fs::create_dir_all(point).unwrap());
     remove_subpaths(&pod.path().join("volumes/kubernetes.io~csi/db/mount"));
     assert_eq!(points.map(|point| point.exists()), [false, true, true]);
 }

@@ -38,7 +38,10 @@ impl fmt::Display for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ApiError::Away(why) => write!(f, "the API server of Kubernetes does not answer: {why}"),
-            ApiError::Refused(401 | 403, why) => write!(f, "Kubernetes refuses: {why}; run 'pulsar kubernetes enable' again"),
+            ApiError::Refused(401 | 403, why) => write!(
+                f,
+                "Kubernetes refuses: {why}; run 'pulsar kubernetes enable' again"
+            ),
             ApiError::Refused(_, why) => write!(f, "Kubernetes refuses: {why}"),
         }
     }
@@ -52,7 +55,14 @@ impl From<io::Error> for ApiError {
 
 impl From<ApiError> for Error {
     fn from(error: ApiError) -> Error {
-        Error::new(if matches!(error, ApiError::Away(_)) { Kind::Unavailable } else { Kind::Failed }, error.to_string())
+        Error::new(
+            if matches!(error, ApiError::Away(_)) {
+                Kind::Unavailable
+            } else {
+                Kind::Failed
+            },
+            error.to_string(),
+        )
     }
 }
 
@@ -91,12 +101,19 @@ impl Api {
             return Err(ApiError::Refused(401, "the token is malformed".into()));
         }
         let tls = https::trusting(&setting.authority);
-        let tls = tls.map_err(|error| ApiError::Refused(401, format!("its certificate is unusable ({error})")))?;
-        Ok(Api { setting, tls, favourite: AtomicUsize::new(0) })
+        let tls = tls.map_err(|error| {
+            ApiError::Refused(401, format!("its certificate is unusable ({error})"))
+        })?;
+        Ok(Api {
+            setting,
+            tls,
+            favourite: AtomicUsize::new(0),
+        })
     }
 
     pub(super) fn probe(&self) -> Answer<()> {
-        self.call("GET", "/api/v1/persistentvolumes?limit=1", None).map(drop)
+        self.call("GET", "/api/v1/persistentvolumes?limit=1", None)
+            .map(drop)
     }
 
     pub(super) fn get(&self, path: &str) -> Answer<Option<Value>> {
@@ -105,7 +122,11 @@ impl Api {
 
     /// Finds an object through its list, for which the token has the right.
     pub(super) fn find(&self, list: &str, name: &str) -> Answer<Option<Value>> {
-        let mut found = self.call("GET", &format!("{list}?fieldSelector=metadata.name%3D{}", escape(name)), None)?;
+        let mut found = self.call(
+            "GET",
+            &format!("{list}?fieldSelector=metadata.name%3D{}", escape(name)),
+            None,
+        )?;
         Ok(items(&mut found).next())
     }
 
@@ -113,46 +134,84 @@ impl Api {
         self.call("POST", list, Some(object))
     }
 
-    /// Built-in types merge the patch's lists with their own. For other types, the patch's lists replace them.
+    /// Built-in types merge the patch's lists with their own. For other types, the patch's lists
+    /// replace them.
     pub(super) fn patch(&self, path: &str, patch: &Value) -> Answer<Value> {
         self.call("PATCH", path, Some(patch))
     }
 
     /// Fails with [`CONFLICT`] unless the object still has this version.
     pub(super) fn delete(&self, path: &str, version: &str) -> Answer<Value> {
-        self.call("DELETE", path, Some(&json!({"preconditions": {"resourceVersion": version}})))
+        self.call(
+            "DELETE",
+            path,
+            Some(&json!({"preconditions": {"resourceVersion": version}})),
+        )
     }
 
-    /// Visits all objects, and returns the version at which a watch continues. After an error, some objects are missing.
+    /// Visits all objects, and returns the version at which a watch continues. After an error, some
+    /// objects are missing.
     pub(super) fn list(&self, list: &str, visit: &mut dyn FnMut(&Value)) -> Answer<String> {
         let mut next = String::new();
         loop {
-            let mut page = self.call("GET", &format!("{list}?limit={PAGE_ITEMS}&continue={}", escape(&next)), None)?;
+            let mut page = self.call(
+                "GET",
+                &format!("{list}?limit={PAGE_ITEMS}&continue={}", escape(&next)),
+                None,
+            )?;
             items(&mut page).for_each(|item| visit(&item));
-            page["metadata"]["continue"].as_str().unwrap_or_default().clone_into(&mut next);
+            page["metadata"]["continue"]
+                .as_str()
+                .unwrap_or_default()
+                .clone_into(&mut next);
             if next.is_empty() {
-                return Ok(page["metadata"]["resourceVersion"].as_str().unwrap_or_default().into());
+                return Ok(page["metadata"]["resourceVersion"]
+                    .as_str()
+                    .unwrap_or_default()
+                    .into());
             }
         }
     }
 
-    /// Visits each object that changes or vanishes after `version`, and advances that. Returns when the server ends the watch.
-    pub(super) fn watch(&self, list: &str, version: &mut String, visit: &mut dyn FnMut(&Value)) -> Answer<()> {
-        let query = format!("watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH_S}&resourceVersion={}", escape(version));
+    /// Visits each object that changes or vanishes after `version`, and advances that. Returns when
+    /// the server ends the watch.
+    pub(super) fn watch(
+        &self,
+        list: &str,
+        version: &mut String,
+        visit: &mut dyn FnMut(&Value),
+    ) -> Answer<()> {
+        let query = format!(
+            "watch=1&allowWatchBookmarks=true&timeoutSeconds={WATCH_S}&resourceVersion={}",
+            escape(version)
+        );
         let mut events = BufReader::new(self.open("GET", &format!("{list}?{query}"), None)?);
         loop {
             let mut line = Vec::new();
-            if events.by_ref().take(OBJECT_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
+            if events
+                .by_ref()
+                .take(OBJECT_BYTES_MAX)
+                .read_until(b'\n', &mut line)?
+                == 0
+            {
                 return Ok(());
             }
             let event: Value = serde_json::from_slice(&line).map_err(io::Error::from)?;
             let object = &event["object"];
             match event["type"].as_str() {
-                Some("ERROR") => return Err(refusal(object["code"].as_u64().unwrap_or(500) as u16, object)),
+                Some("ERROR") => {
+                    return Err(refusal(
+                        object["code"].as_u64().unwrap_or(500) as u16,
+                        object,
+                    ));
+                }
                 Some("BOOKMARK") => {}
                 _ => visit(object),
             }
-            object["metadata"]["resourceVersion"].as_str().unwrap_or_default().clone_into(version);
+            object["metadata"]["resourceVersion"]
+                .as_str()
+                .unwrap_or_default()
+                .clone_into(version);
         }
     }
 
@@ -160,7 +219,12 @@ impl Api {
         Ok(json_of(self.open(method, path, body)?)?)
     }
 
-    fn open(&self, method: &str, path: &str, body: Option<&Value>) -> Answer<Response<BufReader<Link>>> {
+    fn open(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Answer<Response<BufReader<Link>>> {
         #[cfg(test)]
         crate::testing::step();
         let (place, link) = self.connect()?;
@@ -170,7 +234,10 @@ impl Api {
             "PATCH" => "merge-patch+json",
             _ => "json",
         };
-        let (host, body) = (&servers[place], body.map(Value::to_string).unwrap_or_default());
+        let (host, body) = (
+            &servers[place],
+            body.map(Value::to_string).unwrap_or_default(),
+        );
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\nUser-Agent: pulsar\r\nConnection: close\r\n\
              Accept: application/json\r\nContent-Type: application/{kind}\r\nContent-Length: {}\r\n\r\n{body}",
@@ -178,16 +245,26 @@ impl Api {
         );
         let response = https::exchange(link, request.as_bytes(), SILENCE);
         // A server that has lost its database still accepts connections.
-        let is_sound = response.as_ref().is_ok_and(|response| response.status < 500);
-        self.favourite.store(place + usize::from(!is_sound), Relaxed);
+        let is_sound = response
+            .as_ref()
+            .is_ok_and(|response| response.status < 500);
+        self.favourite
+            .store(place + usize::from(!is_sound), Relaxed);
         match response? {
             response if response.status < 300 => Ok(response),
-            response => Err(refusal(response.status, &json_of(response).unwrap_or_default())),
+            response => Err(refusal(
+                response.status,
+                &json_of(response).unwrap_or_default(),
+            )),
         }
     }
 
     fn connect(&self) -> Answer<(usize, Link)> {
-        let (servers, first, mut failures) = (&self.setting.servers, self.favourite.load(Relaxed), Vec::new());
+        let (servers, first, mut failures) = (
+            &self.setting.servers,
+            self.favourite.load(Relaxed),
+            Vec::new(),
+        );
         for place in (0..servers.len()).map(|step| (first + step) % servers.len()) {
             match https::connect(&self.tls, &servers[place]) {
                 Ok(link) => return Ok((place, link)),
@@ -201,12 +278,26 @@ impl Api {
 
 /// Gives the objects of a list their type, which the server states only once.
 fn items(page: &mut Value) -> impl Iterator<Item = Value> {
-    let (version, kind) = (page["apiVersion"].clone(), json!(page["kind"].as_str().and_then(|kind| kind.strip_suffix("List"))));
-    let items = page.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default();
-    items.into_iter().filter(Value::is_object).map(move |mut item| {
-        (item["apiVersion"], item["kind"]) = (version.clone(), kind.clone());
-        item
-    })
+    let (version, kind) = (
+        page["apiVersion"].clone(),
+        json!(
+            page["kind"]
+                .as_str()
+                .and_then(|kind| kind.strip_suffix("List"))
+        ),
+    );
+    let items = page
+        .get_mut("items")
+        .and_then(Value::as_array_mut)
+        .map(std::mem::take)
+        .unwrap_or_default();
+    items
+        .into_iter()
+        .filter(Value::is_object)
+        .map(move |mut item| {
+            (item["apiVersion"], item["kind"]) = (version.clone(), kind.clone());
+            item
+        })
 }
 
 fn json_of(response: impl Read) -> io::Result<Value> {
@@ -216,5 +307,10 @@ fn json_of(response: impl Read) -> io::Result<Value> {
 }
 
 fn refusal(status: u16, body: &Value) -> ApiError {
-    ApiError::Refused(status, body["message"].as_str().map_or_else(|| format!("status {status}"), String::from))
+    ApiError::Refused(
+        status,
+        body["message"]
+            .as_str()
+            .map_or_else(|| format!("status {status}"), String::from),
+    )
 }

@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - A PersistentVolume appears only after its volume is whole, and vanishes only after its volume.
-//! - The driver removes a volume in two cases only. Kubernetes has just confirmed that its PersistentVolume is released, with the
-//!   policy `Delete`. Or no pod has ever had the volume, and Kubernetes has neither its claim nor a PersistentVolume.
+//! - The driver removes a volume in two cases only. Kubernetes has just confirmed that its
+//!   PersistentVolume is released, with the policy `Delete`. Or no pod has ever had the volume, and
+//!   Kubernetes has neither its claim nor a PersistentVolume.
 //! - A claim gets a copy only of what its own namespace has.
 
 use super::api::{CONFLICT, NOT_FOUND, escape, unless};
@@ -19,39 +20,63 @@ use std::collections::BTreeMap;
 pub(super) const NO_BLOCKS: &str = "Pulsar has no raw block volumes; use 'volumeMode: Filesystem'";
 const REQUEST: &str = "/spec/resources/requests/storage";
 /// The kubelet binds a volume by its first mode. So the widest one comes first.
-const MODES: [&str; 4] = ["ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod", "ReadOnlyMany"];
+const MODES: [&str; 4] = [
+    "ReadWriteMany",
+    "ReadWriteOnce",
+    "ReadWriteOncePod",
+    "ReadOnlyMany",
+];
 
 fn lacks_volume(claim: &Value) -> bool {
-    claim.text("/spec/volumeName").is_empty() && claim.annotation(PROVISIONER) == DRIVER && !claim.is_deleted()
+    claim.text("/spec/volumeName").is_empty()
+        && claim.annotation(PROVISIONER) == DRIVER
+        && !claim.is_deleted()
 }
 
 fn lacks_space(claim: &Value) -> bool {
-    claim.text("/status/phase") == "Bound" && claim.bytes(REQUEST) > claim.bytes("/status/capacity/storage")
+    claim.text("/status/phase") == "Bound"
+        && claim.bytes(REQUEST) > claim.bytes("/status/capacity/storage")
 }
 
 /// The claim's source. Only `dataSourceRef` can name each kind.
 fn source_of(claim: &Value) -> Option<&Value> {
-    ["dataSourceRef", "dataSource"].iter().map(|field| &claim["spec"][field]).find(|source| source.is_object())
+    ["dataSourceRef", "dataSource"]
+        .iter()
+        .map(|field| &claim["spec"][field])
+        .find(|source| source.is_object())
 }
 
 pub(super) fn need_of_claim(claim: &Value) -> Option<Task> {
     let [namespace, name, uid] = [claim.namespace(), claim.name(), claim.uid()].map(String::from);
     let is_copy = lacks_volume(claim) && source_of(claim).is_some();
-    (lacks_volume(claim) || lacks_space(claim)).then_some(Task::Claim { namespace, name, uid, is_copy })
+    (lacks_volume(claim) || lacks_space(claim)).then_some(Task::Claim {
+        namespace,
+        name,
+        uid,
+        is_copy,
+    })
 }
 
 /// Whether a deleted PersistentVolume waits only for the driver, which leaves its files alone.
 fn is_let_go(volume: &Value) -> bool {
-    volume.is_deleted() && volume.has_finalizer(FINALIZER) && volume.text("/status/phase") != "Bound" && !is_reclaimed(volume)
+    volume.is_deleted()
+        && volume.has_finalizer(FINALIZER)
+        && volume.text("/status/phase") != "Bound"
+        && !is_reclaimed(volume)
 }
 
 pub(super) fn need_of_volume(volume: &Value) -> Option<Task> {
-    (handle_of(volume).is_some() && (is_reclaimed(volume) || is_let_go(volume))).then(|| Task::Reclaim(volume.name().into()))
+    (handle_of(volume).is_some() && (is_reclaimed(volume) || is_let_go(volume)))
+        .then(|| Task::Reclaim(volume.name().into()))
 }
 
 /// Reads the parameter `restart`.
 pub(super) fn restarts(text: &str) -> Result<bool> {
-    text.parse().or_else(|_| invalid(format!("'restart' is {text:?}; write \"true\" or \"false\"")))
+    text.parse().or_else(|_| {
+        invalid(format!(
+            "'restart' is {text:?}; write \"true\" or \"false\""
+        ))
+    })
 }
 
 /// The parameters of a storage class.
@@ -64,21 +89,32 @@ struct Class {
 
 impl Class {
     fn of(class: &Value) -> Result<Class> {
-        let (options, is_retained) = (class.texts("/mountOptions"), class.text("/reclaimPolicy") != "Delete");
+        let (options, is_retained) = (
+            class.texts("/mountOptions"),
+            class.text("/reclaimPolicy") != "Delete",
+        );
         if let Some(option) = options.iter().find(|option| !is_bind_option(option)) {
             return invalid(format!(
                 "the storage class {} has the mount option {option:?}, which a volume cannot have",
                 class.name()
             ));
         }
-        let mut own = Class { fs: FS_NAME.into(), restarts: true, options, is_retained };
+        let mut own = Class {
+            fs: FS_NAME.into(),
+            restarts: true,
+            options,
+            is_retained,
+        };
         for (key, value) in class["parameters"].as_object().into_iter().flatten() {
             match (key.as_str(), value.text("")) {
                 ("filesystem", fs) => own.fs = fs.into(),
                 ("restart", text) => own.restarts = restarts(text)?,
                 _ => {
                     let known = "Pulsar knows only 'filesystem' and 'restart'";
-                    return invalid(format!("the storage class {} has the parameter {key:?}; {known}", class.name()));
+                    return invalid(format!(
+                        "the storage class {} has the parameter {key:?}; {known}",
+                        class.name()
+                    ));
                 }
             }
         }
@@ -87,8 +123,15 @@ impl Class {
 }
 
 impl Driver {
-    pub(super) fn tend_claim(&self, namespace: &str, name: &str, uid: &str) -> Result<Option<Task>> {
-        let Some(claim) = self.claim(namespace, name, uid)? else { return Ok(Some(Task::Sweep)) };
+    pub(super) fn tend_claim(
+        &self,
+        namespace: &str,
+        name: &str,
+        uid: &str,
+    ) -> Result<Option<Task>> {
+        let Some(claim) = self.claim(namespace, name, uid)? else {
+            return Ok(Some(Task::Sweep));
+        };
         if lacks_volume(&claim) {
             self.warn(&claim, "ProvisioningFailed", self.provision(&claim))?;
         } else if lacks_space(&claim) {
@@ -98,10 +141,14 @@ impl Driver {
     }
 
     fn claim(&self, namespace: &str, name: &str, uid: &str) -> Result<Option<Value>> {
-        Ok(self.api.get(&claim_path(namespace, name))?.filter(|claim| claim.uid() == uid))
+        Ok(self
+            .api
+            .get(&claim_path(namespace, name))?
+            .filter(|claim| claim.uid() == uid))
     }
 
-    /// The PersistentVolume to which a claim is bound. Anybody can write a volume's name into a claim, so both must agree.
+    /// The PersistentVolume to which a claim is bound. Anybody can write a volume's name into a
+    /// claim, so both must agree.
     fn volume_of(&self, claim: &Value) -> Result<Option<Value>> {
         let volume = self.api.find(VOLUMES, claim.text("/spec/volumeName"))?;
         Ok(volume.filter(|volume| volume.text("/spec/claimRef/uid") == claim.uid()))
@@ -114,10 +161,16 @@ impl Driver {
         if claim["spec"]["selector"].is_object() {
             return invalid("a claim with a selector gets no new volume; remove the selector");
         }
-        let Some(bytes) = claim.bytes(REQUEST) else { return invalid(format!("{:?} is no size", claim.text(REQUEST))) };
-        let class_name = Some(claim.annotation("volume.beta.kubernetes.io/storage-class")).filter(|name| !name.is_empty());
+        let Some(bytes) = claim.bytes(REQUEST) else {
+            return invalid(format!("{:?} is no size", claim.text(REQUEST)));
+        };
+        let class_name = Some(claim.annotation("volume.beta.kubernetes.io/storage-class"))
+            .filter(|name| !name.is_empty());
         let class_name = class_name.unwrap_or(claim.text("/spec/storageClassName"));
-        let class = match self.api.get(&format!("/apis/storage.k8s.io/v1/storageclasses/{}", escape(class_name)))? {
+        let class = match self.api.get(&format!(
+            "/apis/storage.k8s.io/v1/storageclasses/{}",
+            escape(class_name)
+        ))? {
             Some(class) if class.text("/provisioner") == DRIVER => Class::of(&class)?,
             _ => return invalid(format!("Pulsar has no storage class {class_name:?}")),
         };
@@ -128,7 +181,11 @@ impl Driver {
             uid: claim.uid().into(),
             since: claim.text("/metadata/creationTimestamp").into(),
             class: class_name.into(),
-            modes: MODES.map(String::from).into_iter().filter(|mode| wanted.contains(mode)).collect(),
+            modes: MODES
+                .map(String::from)
+                .into_iter()
+                .filter(|mode| wanted.contains(mode))
+                .collect(),
             options: class.options,
             is_pending: true,
         };
@@ -136,20 +193,42 @@ impl Driver {
         let offer = |handle: &Handle| -> Result<()> {
             let volume = claimed.volume(name.name(), handle, bytes, class.is_retained);
             if unless(CONFLICT, self.api.create(VOLUMES, &volume))?.is_some() {
-                self.tell(claim, "Normal", "ProvisioningSucceeded", &format!("the claim has the volume {handle}"));
+                self.tell(
+                    claim,
+                    "Normal",
+                    "ProvisioningSucceeded",
+                    &format!("the claim has the volume {handle}"),
+                );
             }
             Ok(())
         };
-        if claimed.modes == ["ReadOnlyMany"] && source_of(claim).is_some_and(|source| source.text("/kind") == "VolumeSnapshot") {
+        if claimed.modes == ["ReadOnlyMany"]
+            && source_of(claim).is_some_and(|source| source.text("/kind") == "VolumeSnapshot")
+        {
             let _users = self.snapshot_users.lock();
-            return self.source(claim, bytes)?.map_or(Ok(()), |past| offer(&past));
+            return self
+                .source(claim, bytes)?
+                .map_or(Ok(()), |past| offer(&past));
         }
         // The source of a finished copy may be gone.
-        let source = if if_found(self.volumes.spec(&name))?.is_some() { None } else { self.source(claim, bytes)? };
-        let mut spec = Spec { size_bytes: Some(bytes), never_restarts: !class.restarts, ..Spec::default() };
+        let source = if if_found(self.volumes.spec(&name))?.is_some() {
+            None
+        } else {
+            self.source(claim, bytes)?
+        };
+        let mut spec = Spec {
+            size_bytes: Some(bytes),
+            never_restarts: !class.restarts,
+            ..Spec::default()
+        };
         claimed.write_to(&mut spec);
         if let Some(source) = &source {
-            self.tell(claim, "Normal", "Provisioning", &format!("Pulsar copies {source}"));
+            self.tell(
+                claim,
+                "Normal",
+                "Provisioning",
+                &format!("Pulsar copies {source}"),
+            );
         }
         self.volumes.create(&name, &spec, source.as_ref())?;
         offer(&Handle::Volume(name.clone()))?;
@@ -158,7 +237,9 @@ impl Driver {
 
     /// Finds the first contents of a claim's volume.
     fn source(&self, claim: &Value, bytes: u64) -> Result<Option<Handle>> {
-        let Some(source) = source_of(claim) else { return Ok(None) };
+        let Some(source) = source_of(claim) else {
+            return Ok(None);
+        };
         let (namespace, name) = (claim.namespace(), source.text("/name"));
         if ![namespace, ""].contains(&source.text("/namespace")) {
             return invalid("Pulsar copies only within one namespace");
@@ -166,19 +247,31 @@ impl Driver {
         let (handle, size) = match (source.text("/apiGroup"), source.text("/kind")) {
             ("", "PersistentVolumeClaim") => {
                 let source = self.api.get(&claim_path(namespace, name))?;
-                let volume = source.map(|source| self.volume_of(&source)).transpose()?.flatten().unwrap_or_default();
+                let volume = source
+                    .map(|source| self.volume_of(&source))
+                    .transpose()?
+                    .flatten()
+                    .unwrap_or_default();
                 let Some(handle) = handle_of(&volume) else {
-                    return invalid(format!("the source {name:?} is no claim with a volume of Pulsar"));
+                    return invalid(format!(
+                        "the source {name:?} is no claim with a volume of Pulsar"
+                    ));
                 };
                 (handle, volume.bytes("/spec/capacity/storage"))
             }
             (SNAPSHOT_GROUP, "VolumeSnapshot") => self.snapshot_source(namespace, name)?,
             (_, kind) => {
-                return invalid(format!("Pulsar copies only claims and VolumeSnapshots; a populator must fill a {kind:?}"));
+                return invalid(format!(
+                    "Pulsar copies only claims and VolumeSnapshots; a populator must fill a \
+                     {kind:?}"
+                ));
             }
         };
         match size.filter(|size| *size > bytes) {
-            Some(size) => invalid(format!("the source {name:?} is larger than the claim; request {}", quantity::show(size))),
+            Some(size) => invalid(format!(
+                "the source {name:?} is larger than the claim; request {}",
+                quantity::show(size)
+            )),
             None => Ok(Some(handle)),
         }
     }
@@ -189,8 +282,15 @@ impl Driver {
         if pending(&self.volumes.spec(name)?).is_none() {
             return Ok(());
         }
-        self.volumes
-            .update(name, &|spec| pending(spec).into_iter().for_each(|own| Claimed { is_pending: false, ..own }.write_to(spec)))
+        self.volumes.update(name, &|spec| {
+            pending(spec).into_iter().for_each(|own| {
+                Claimed {
+                    is_pending: false,
+                    ..own
+                }
+                .write_to(spec)
+            })
+        })
     }
 
     fn grow(&self, claim: &Value) -> Result<()> {
@@ -198,24 +298,47 @@ impl Driver {
         let name = match handle_of(&volume) {
             None => return Ok(()),
             Some(Handle::Volume(name)) => name,
-            Some(other) => return invalid(format!("{other} is a snapshot or a plain directory, so the driver cannot grow it")),
+            Some(other) => {
+                return invalid(format!(
+                    "{other} is a snapshot or a plain directory, so the driver cannot grow it"
+                ));
+            }
         };
-        let bytes = claim.bytes(REQUEST).max(volume.bytes("/spec/capacity/storage")).unwrap_or_default();
+        let bytes = claim
+            .bytes(REQUEST)
+            .max(volume.bytes("/spec/capacity/storage"))
+            .unwrap_or_default();
         // An administrator may have given it more.
-        if self.volumes.size(&Handle::Volume(name.clone()))?.is_some_and(|size| size < bytes) {
+        if self
+            .volumes
+            .size(&Handle::Volume(name.clone()))?
+            .is_some_and(|size| size < bytes)
+        {
             self.volumes.resize(&name, Some(bytes))?;
         }
         let size = quantity::show(bytes);
-        let patch =
-            |object: &Value, part: &str| json!({"metadata": {"uid": object.uid()}, part: {"capacity": {"storage": size}}});
-        self.api.patch(&path_in(VOLUMES, &volume), &patch(&volume, "spec"))?;
-        self.api.patch(&format!("{}/status", claim_path(claim.namespace(), claim.name())), &patch(claim, "status"))?;
-        self.tell(claim, "Normal", "VolumeResizeSuccessful", &format!("the volume {name} has {size}"));
+        let patch = |object: &Value, part: &str| json!({"metadata": {"uid": object.uid()}, part: {"capacity": {"storage": size}}});
+        self.api
+            .patch(&path_in(VOLUMES, &volume), &patch(&volume, "spec"))?;
+        self.api.patch(
+            &format!("{}/status", claim_path(claim.namespace(), claim.name())),
+            &patch(claim, "status"),
+        )?;
+        self.tell(
+            claim,
+            "Normal",
+            "VolumeResizeSuccessful",
+            &format!("the volume {name} has {size}"),
+        );
         Ok(())
     }
 
     pub(super) fn reclaim(&self, name: &str) -> Result<()> {
-        let Some(mut volume) = self.api.find(VOLUMES, name)?.filter(|volume| need_of_volume(volume).is_some()) else {
+        let Some(mut volume) = self
+            .api
+            .find(VOLUMES, name)?
+            .filter(|volume| need_of_volume(volume).is_some())
+        else {
             return Ok(());
         };
         let path = path_in(VOLUMES, &volume);
@@ -234,34 +357,72 @@ impl Driver {
             };
             self.warn(&volume, "VolumeFailedDelete", removed)?;
         }
-        // A patch with the whole list would race with Kubernetes, which removes a finalizer of its own.
-        unless(NOT_FOUND, self.api.patch(&path, &json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}})))?;
+        // A patch with the whole list would race with Kubernetes, which removes a finalizer of its
+        // own.
+        unless(
+            NOT_FOUND,
+            self.api.patch(
+                &path,
+                &json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}}),
+            ),
+        )?;
         Ok(())
     }
 
-    /// Removes the volumes whose claims have vanished before they were bound, and keeps the descriptions of the others current.
+    /// Removes the volumes whose claims have vanished before they were bound, and keeps the
+    /// descriptions of the others current.
     pub(super) fn sweep(&self) -> Result<()> {
         let mut bound = BTreeMap::new();
         self.api.list(VOLUMES, &mut |volume| {
-            if let Some(Handle::Volume(name)) = handle_of(volume).filter(|_| volume.text("/status/phase") == "Bound") {
-                let [namespace, claim, uid] =
-                    ["namespace", "name", "uid"].map(|field| volume["spec"]["claimRef"][field].text("").into());
-                let (modes, options) = (volume.texts("/spec/accessModes"), volume.texts("/spec/mountOptions"));
-                let (since, class) =
-                    (volume.text("/metadata/creationTimestamp").into(), volume.text("/spec/storageClassName").into());
-                bound.insert(name, Claimed { namespace, claim, uid, since, class, modes, options, is_pending: false });
+            if let Some(Handle::Volume(name)) =
+                handle_of(volume).filter(|_| volume.text("/status/phase") == "Bound")
+            {
+                let [namespace, claim, uid] = ["namespace", "name", "uid"]
+                    .map(|field| volume["spec"]["claimRef"][field].text("").into());
+                let (modes, options) = (
+                    volume.texts("/spec/accessModes"),
+                    volume.texts("/spec/mountOptions"),
+                );
+                let (since, class) = (
+                    volume.text("/metadata/creationTimestamp").into(),
+                    volume.text("/spec/storageClassName").into(),
+                );
+                bound.insert(
+                    name,
+                    Claimed {
+                        namespace,
+                        claim,
+                        uid,
+                        since,
+                        class,
+                        modes,
+                        options,
+                        is_pending: false,
+                    },
+                );
             }
         })?;
         let tend = |name: &Name, old: Claimed| match bound.get(name) {
-            Some(new) if old != (Claimed { since: old.since.clone(), ..new.clone() }) => {
+            Some(new)
+                if old
+                    != (Claimed {
+                        since: old.since.clone(),
+                        ..new.clone()
+                    }) =>
+            {
                 self.volumes.update(name, &|spec| new.write_to(spec))
             }
             None if old.is_pending
-                && self.claim(&old.namespace, &old.claim, &old.uid)?.is_none_or(|claim| claim.is_deleted()) =>
+                && self
+                    .claim(&old.namespace, &old.claim, &old.uid)?
+                    .is_none_or(|claim| claim.is_deleted()) =>
             {
                 // A pod may have come and gone since the list.
-                let is_pending =
-                    || Ok::<_, crate::Error>(Claimed::of(&self.volumes.spec(name)?).is_some_and(|now| now.is_pending));
+                let is_pending = || {
+                    Ok::<_, crate::Error>(
+                        Claimed::of(&self.volumes.spec(name)?).is_some_and(|now| now.is_pending),
+                    )
+                };
                 if self.api.find(VOLUMES, name.name())?.is_none() && is_pending()? {
                     self.volumes.remove(name)
                 } else {
@@ -273,8 +434,15 @@ impl Driver {
         // One failure must not keep the others waiting.
         let mut result = Ok(());
         for fs in self.volumes.filesystems()? {
-            let all = self.volumes.list(&fs).inspect_err(|error| result = Err(error.clone())).unwrap_or_default();
-            for (name, claimed) in all.into_iter().filter_map(|(name, spec)| Some((name, Claimed::of(&spec)?))) {
+            let all = self
+                .volumes
+                .list(&fs)
+                .inspect_err(|error| result = Err(error.clone()))
+                .unwrap_or_default();
+            for (name, claimed) in all
+                .into_iter()
+                .filter_map(|(name, spec)| Some((name, Claimed::of(&spec)?)))
+            {
                 result = result.and(if_found(tend(&name, claimed)).map(drop));
             }
         }

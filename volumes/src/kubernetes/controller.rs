@@ -1,4 +1,5 @@
-//! Chooses the one node that controls, and turns the changes of Kubernetes' objects into tasks there.
+//! Chooses the one node that controls, and turns the changes of Kubernetes' objects into tasks
+//! there.
 //!
 //! Two controllers can overlap after a cut. That does no harm, because each task can be repeated.
 
@@ -19,7 +20,8 @@ use std::time::Duration;
 const STEP: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 1000 });
 /// The time between two probes of the API by a node that does not control.
 const PROBE: Duration = Duration::from_secs(30);
-/// An API server may restart within this time. After it, the node reports a problem, and leaves the lock to another.
+/// An API server may restart within this time. After it, the node reports a problem, and leaves the
+/// lock to another.
 const PATIENCE: Duration = Duration::from_secs(20);
 const SWEEP: Duration = Duration::from_secs(600);
 
@@ -32,11 +34,17 @@ pub(super) struct Health(std::collections::BTreeMap<&'static str, (Duration, Str
 
 impl Health {
     pub(super) fn trouble(&self) -> Option<String> {
-        self.0.values().find(|(since, _)| clock::now() >= *since + PATIENCE).map(|(_, why)| why.clone())
+        self.0
+            .values()
+            .find(|(since, _)| clock::now() >= *since + PATIENCE)
+            .map(|(_, why)| why.clone())
     }
 
     fn note(&mut self, source: &'static str, failure: Option<String>) {
-        let since = self.0.remove(source).map_or_else(clock::now, |(since, _)| since);
+        let since = self
+            .0
+            .remove(source)
+            .map_or_else(clock::now, |(since, _)| since);
         self.0.extend(failure.map(|why| (source, (since, why))));
     }
 }
@@ -62,14 +70,21 @@ impl Term {
 }
 
 impl Driver {
-    /// Controls whenever this node gets the lock. A machine without a kubelet may not reach Kubernetes, and needs no mount.
+    /// Controls whenever this node gets the lock. A machine without a kubelet may not reach
+    /// Kubernetes, and needs no mount.
     pub(super) fn campaign(self: &Arc<Self>) {
         let mut probe_due = Duration::ZERO;
         while !self.is_stopped.load(Relaxed) {
             if !self.kubelets.is_empty() && (clock::now() < probe_due || self.is_reachable()) {
-                probe_due = if clock::now() < probe_due { probe_due } else { clock::now() + PROBE };
+                probe_due = if clock::now() < probe_due {
+                    probe_due
+                } else {
+                    clock::now() + PROBE
+                };
                 let lead = self.volumes.try_lead();
-                self.health.lock().note("lock", lead.as_ref().err().map(ToString::to_string));
+                self.health
+                    .lock()
+                    .note("lock", lead.as_ref().err().map(ToString::to_string));
                 if let Ok(Some(lead)) = lead {
                     let term = Arc::new(Term::default());
                     let _ = self.control(&lead, &term);
@@ -90,14 +105,22 @@ impl Driver {
         let mut health = self.health.lock();
         health.note(VOLUMES, failure);
         // Only a controller can tell when the other lists work again.
-        health.0.retain(|source, _| ![CLAIMS, CONTENTS].contains(source));
+        health
+            .0
+            .retain(|source, _| ![CLAIMS, CONTENTS].contains(source));
         is_reachable
     }
 
     fn control(self: &Arc<Self>, lead: &Lead, term: &Arc<Term>) -> Result<()> {
-        let lists: [(_, Need); 3] =
-            [(CLAIMS, claims::need_of_claim), (VOLUMES, claims::need_of_volume), (CONTENTS, snapshots::need)];
-        for (list, need) in lists.into_iter().filter(|(list, _)| *list != CONTENTS || self.has_snapshots) {
+        let lists: [(_, Need); 3] = [
+            (CLAIMS, claims::need_of_claim),
+            (VOLUMES, claims::need_of_volume),
+            (CONTENTS, snapshots::need),
+        ];
+        for (list, need) in lists
+            .into_iter()
+            .filter(|(list, _)| *list != CONTENTS || self.has_snapshots)
+        {
             let term = term.clone();
             self.spawn(move |driver| driver.follow(&term, list, need))?;
         }
@@ -106,7 +129,12 @@ impl Driver {
         while !self.is_stopped.load(Relaxed) {
             let now = clock::now();
             if now >= check_due {
-                let is_cut_off = self.health.lock().0.get(VOLUMES).is_some_and(|(since, _)| now >= *since + PATIENCE);
+                let is_cut_off = self
+                    .health
+                    .lock()
+                    .0
+                    .get(VOLUMES)
+                    .is_some_and(|(since, _)| now >= *since + PATIENCE);
                 if is_cut_off || !lead.is_held() {
                     break;
                 }
@@ -124,8 +152,13 @@ impl Driver {
             drop(queue);
             let term = term.clone();
             self.spawn(move |driver| {
-                let result = driver.perform(&task).map(|next| next.into_iter().for_each(|next| term.push(next)));
-                term.finish(task, result.inspect_err(|error| log(&error.message)).is_err());
+                let result = driver
+                    .perform(&task)
+                    .map(|next| next.into_iter().for_each(|next| term.push(next)));
+                term.finish(
+                    task,
+                    result.inspect_err(|error| log(&error.message)).is_err(),
+                );
             })?;
         }
         Ok(())
@@ -134,7 +167,12 @@ impl Driver {
     /// Returns a task that must follow.
     pub(super) fn perform(&self, task: &Task) -> Result<Option<Task>> {
         match task {
-            Task::Claim { namespace, name, uid, .. } => self.tend_claim(namespace, name, uid),
+            Task::Claim {
+                namespace,
+                name,
+                uid,
+                ..
+            } => self.tend_claim(namespace, name, uid),
             Task::Reclaim(name) => self.reclaim(name).map(|()| None),
             Task::Snapshots => self.tend_snapshots().map(|()| None),
             Task::Sweep => self.sweep().map(|()| None),
@@ -159,7 +197,11 @@ impl Driver {
             Ok(())
         };
         while !term.is_over.load(Relaxed) {
-            note(unless(GONE, list_and_watch()).err().map(|error| error.to_string()));
+            note(
+                unless(GONE, list_and_watch())
+                    .err()
+                    .map(|error| error.to_string()),
+            );
             sleep(STEP);
         }
     }
@@ -167,5 +209,6 @@ impl Driver {
 
 fn log(text: &str) {
     // `eprintln!` would panic if the log's file system were full.
-    let _ = std::io::stderr().write_all(format!("{}\n", text.replace(char::is_control, " ")).as_bytes());
+    let _ = std::io::stderr()
+        .write_all(format!("{}\n", text.replace(char::is_control, " ")).as_bytes());
 }

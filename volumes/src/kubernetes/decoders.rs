@@ -1,6 +1,9 @@
 //! The decoders of what the kubelet and the API server send, with samples for the fuzzer.
 
-use super::http2::{CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PADDED, PING, PREFACE, SETTINGS, WINDOW_UPDATE};
+use super::http2::{
+    CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PADDED, PING, PREFACE, SETTINGS,
+    WINDOW_UPDATE,
+};
 use super::http2::{Connection, envelope, frame, header};
 use super::kubelet::Request;
 use super::protobuf::{nested, number, text};
@@ -15,11 +18,29 @@ const PUBLISH: &str = "/csi.v1.Node/NodePublishVolume";
 /// Lists the decoders.
 #[must_use]
 pub fn all() -> Vec<Decoder> {
-    let target = text(4, "/var/lib/kubelet/pods/1/volumes/kubernetes.io~csi/v/mount");
-    let capability = nested(5, &[nested(2, &[text(2, "noexec"), text(3, "2000")]), nested(3, &[number(1, 7)])]);
-    let request = [text(1, "fast:db@monday"), target, capability, nested(8, &[text(1, "restart"), text(2, "false")])].concat();
+    let target = text(
+        4,
+        "/var/lib/kubelet/pods/1/volumes/kubernetes.io~csi/v/mount",
+    );
+    let capability = nested(
+        5,
+        &[
+            nested(2, &[text(2, "noexec"), text(3, "2000")]),
+            nested(3, &[number(1, 7)]),
+        ],
+    );
+    let request = [
+        text(1, "fast:db@monday"),
+        target,
+        capability,
+        nested(8, &[text(1, "restart"), text(2, "false")]),
+    ]
+    .concat();
     // The first header is the example of RFC 7541 for its table and its Huffman code.
-    let (indexed, path) = (b"\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff\xbe", header(":path", PUBLISH));
+    let (indexed, path) = (
+        b"\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff\xbe",
+        header(":path", PUBLISH),
+    );
     let frames = [
         frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 9]),
         frame(HEADERS, PADDED, 1, &[&[1], &indexed[..], &[0]].concat()),
@@ -32,8 +53,19 @@ pub fn all() -> Vec<Decoder> {
     vec![
         ("grpc", grpc, vec![frames.concat()]),
         ("publish", publish, vec![request]),
-        ("response", response, vec![chunked.into(), b"HTTP/1.1 404 x\r\nContent-Length: 2\r\n\r\n{}".into()]),
-        ("quantity", |bytes| quantity::parse(str::from_utf8(bytes).ok()?).map(drop), vec![b"1.5Gi".into(), b"12e-1".into()]),
+        (
+            "response",
+            response,
+            vec![
+                chunked.into(),
+                b"HTTP/1.1 404 x\r\nContent-Length: 2\r\n\r\n{}".into(),
+            ],
+        ),
+        (
+            "quantity",
+            |bytes| quantity::parse(str::from_utf8(bytes).ok()?).map(drop),
+            vec![b"1.5Gi".into(), b"12e-1".into()],
+        ),
     ]
 }
 
@@ -45,9 +77,15 @@ fn grpc(bytes: &[u8]) -> Option<()> {
             calls.extend(connection.receive(piece).ok()?);
         }
         for call in &calls {
-            connection.answer(call.stream, Request::parse(&call.method, &call.request).map(|_| call.request.clone()));
+            connection.answer(
+                call.stream,
+                Request::parse(&call.method, &call.request).map(|_| call.request.clone()),
+            );
         }
-        connection.receive(&frame(WINDOW_UPDATE, 0, 0, &[0, 0, 1, 0])).ok().map(|_| calls)
+        connection
+            .receive(&frame(WINDOW_UPDATE, 0, 0, &[0, 0, 1, 0]))
+            .ok()
+            .map(|_| calls)
     };
     let whole = read(usize::MAX);
     assert_eq!(whole, read(7));
@@ -55,12 +93,30 @@ fn grpc(bytes: &[u8]) -> Option<()> {
 }
 
 fn publish(bytes: &[u8]) -> Option<()> {
-    let Ok(Request::Publish(bind)) = Request::parse(PUBLISH, bytes) else { return None };
-    assert!(bind.handle.path().components().all(|step| matches!(step, Component::Normal(_))));
-    assert!(bind.target.is_absolute() && bind.target.components().all(|step| step != Component::ParentDir));
+    let Ok(Request::Publish(bind)) = Request::parse(PUBLISH, bytes) else {
+        return None;
+    };
+    assert!(
+        bind.handle
+            .path()
+            .components()
+            .all(|step| matches!(step, Component::Normal(_)))
+    );
+    assert!(
+        bind.target.is_absolute()
+            && bind
+                .target
+                .components()
+                .all(|step| step != Component::ParentDir)
+    );
     Some(())
 }
 
 fn response(bytes: &[u8]) -> Option<()> {
-    std::io::copy(&mut https::Response::read_from(bytes).ok()?, &mut std::io::sink()).ok().map(drop)
+    std::io::copy(
+        &mut https::Response::read_from(bytes).ok()?,
+        &mut std::io::sink(),
+    )
+    .ok()
+    .map(drop)
 }

@@ -21,10 +21,16 @@ impl Driver {
         let Err(error) = &result else { return result };
         let (now, mut warnings) = (clock::now(), self.warnings.lock());
         warnings.0.retain(|_, (_, at)| now < *at + REPEAT);
-        let is_new = warnings.0.get(object.uid()).is_none_or(|(text, _)| *text != error.message);
+        let is_new = warnings
+            .0
+            .get(object.uid())
+            .is_none_or(|(text, _)| *text != error.message);
         drop(warnings);
         if is_new && self.post(object, "Warning", reason, &error.message) {
-            self.warnings.lock().0.insert(object.uid().into(), (error.message.clone(), now));
+            self.warnings
+                .lock()
+                .0
+                .insert(object.uid().into(), (error.message.clone(), now));
         }
         result
     }
@@ -35,7 +41,10 @@ impl Driver {
     }
 
     fn post(&self, object: &Value, kind: &str, reason: &str, text: &str) -> bool {
-        let now = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(clock::unix_seconds())).to_string();
+        let now = humantime::format_rfc3339_seconds(
+            UNIX_EPOCH + Duration::from_secs(clock::unix_seconds()),
+        )
+        .to_string();
         let event = json!({
             "metadata": {"generateName": format!("{DRIVER}-")},
             "involvedObject": {
@@ -46,7 +55,14 @@ impl Driver {
             "source": {"component": DRIVER, "host": self.volumes.site.node},
             "count": 1, "firstTimestamp": now, "lastTimestamp": now,
         });
-        let namespace = Some(object.namespace()).filter(|own| !own.is_empty()).unwrap_or("default");
-        self.api.create(&format!("/api/v1/namespaces/{}/events", escape(namespace)), &event).is_ok()
+        let namespace = Some(object.namespace())
+            .filter(|own| !own.is_empty())
+            .unwrap_or("default");
+        self.api
+            .create(
+                &format!("/api/v1/namespaces/{}/events", escape(namespace)),
+                &event,
+            )
+            .is_ok()
     }
 }

@@ -1,4 +1,5 @@
-//! Serves gRPC on a Unix socket. Each connection and each call has a thread, so a mount that hangs delays no other call.
+//! Serves gRPC on a Unix socket. Each connection and each call has a thread, so a mount that hangs
+//! delays no other call.
 
 use super::http2::{Call, Code, Connection, Status};
 use crate::Context;
@@ -29,9 +30,17 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start(path: &Path, service: Arc<Service>) -> crate::Result<Server> {
-        let (listener, what) = (Arc::new(crate::socket::listen(path)?), || format!("cannot serve {}", path.display()));
-        let server = Server { path: path.into(), identity: identity(path).context(what)?, listener: listener.clone() };
-        thread::Builder::new().spawn(move || accept(&listener, &service)).context(what)?;
+        let (listener, what) = (Arc::new(crate::socket::listen(path)?), || {
+            format!("cannot serve {}", path.display())
+        });
+        let server = Server {
+            path: path.into(),
+            identity: identity(path).context(what)?,
+            listener: listener.clone(),
+        };
+        thread::Builder::new()
+            .spawn(move || accept(&listener, &service))
+            .context(what)?;
         Ok(server)
     }
 
@@ -46,7 +55,8 @@ impl Drop for Server {
         if self.is_reachable() {
             let _ = fs::remove_file(&self.path);
         }
-        let _ = nix::sys::socket::shutdown(self.listener.as_raw_fd(), nix::sys::socket::Shutdown::Both);
+        let _ =
+            nix::sys::socket::shutdown(self.listener.as_raw_fd(), nix::sys::socket::Shutdown::Both);
     }
 }
 
@@ -60,7 +70,8 @@ fn accept(listener: &UnixListener, service: &Arc<Service>) {
         match socket {
             Ok(socket) if Arc::strong_count(&open) <= CONNECTIONS_MAX => {
                 let (service, open) = (service.clone(), open.clone());
-                let _ = thread::Builder::new().spawn(move || drop((converse(&socket, &*service), open)));
+                let _ = thread::Builder::new()
+                    .spawn(move || drop((converse(&socket, &*service), open)));
             }
             Ok(_) => {}
             // The server has shut the socket down.
@@ -89,10 +100,21 @@ fn converse(mut socket: &UnixStream, service: &Service) -> io::Result<()> {
             let calls = locked.receive(&buffer[..len]);
             flush(&mut locked)?;
             drop(locked);
-            for Call { stream, method, request } in calls.map_err(|_| io::ErrorKind::InvalidData)? {
+            for Call {
+                stream,
+                method,
+                request,
+            } in calls.map_err(|_| io::ErrorKind::InvalidData)?
+            {
                 let work = move || finish(stream, service(&method, &request));
                 if let Err(error) = thread::Builder::new().spawn_scoped(scope, work) {
-                    finish(stream, Err(Status(Code::Aborted, format!("the driver cannot start a thread: {error}"))))?;
+                    finish(
+                        stream,
+                        Err(Status(
+                            Code::Aborted,
+                            format!("the driver cannot start a thread: {error}"),
+                        )),
+                    )?;
                 }
             }
         }

@@ -1,10 +1,14 @@
-//! One HTTP/1.1 request over TLS. Each has a connection of its own, so no request fails on one that has gone stale.
+//! One HTTP/1.1 request over TLS. Each has a connection of its own, so no request fails on one that
+//! has gone stale.
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, SignatureScheme, StreamOwned};
+use rustls::{
+    ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    StreamOwned,
+};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
@@ -15,7 +19,8 @@ const HEAD_BYTES_MAX: u64 = 32 << 10;
 
 pub(super) type Link = StreamOwned<ClientConnection, TcpStream>;
 
-/// Trusts what the cluster's authorities have signed, and their own certificates. A server may have signed its own.
+/// Trusts what the cluster's authorities have signed, and their own certificates. A server may have
+/// signed its own.
 #[derive(Debug)]
 struct Authorities {
     own: Vec<CertificateDer<'static>>,
@@ -36,7 +41,8 @@ impl ServerCertVerifier for Authorities {
         if self.own.iter().any(|own| **own == **server) {
             return Ok(ServerCertVerified::assertion());
         }
-        self.signed.verify_server_cert(server, chain, name, ocsp, now)
+        self.signed
+            .verify_server_cert(server, chain, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -64,26 +70,43 @@ impl ServerCertVerifier for Authorities {
 
 /// The settings of a client that trusts the certificates in a PEM text.
 pub(super) fn trusting(pem: &str) -> io::Result<Arc<ClientConfig>> {
-    let own: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().map_err(io::Error::other)?;
-    let (provider, mut roots) = (Arc::new(rustls::crypto::ring::default_provider()), RootCertStore::empty());
+    let own: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
+        .collect::<Result<_, _>>()
+        .map_err(io::Error::other)?;
+    let (provider, mut roots) = (
+        Arc::new(rustls::crypto::ring::default_provider()),
+        RootCertStore::empty(),
+    );
     roots.add_parsable_certificates(own.clone());
-    let signed = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build().map_err(io::Error::other)?;
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    let signed = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
+        .build()
+        .map_err(io::Error::other)?;
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?;
     Ok(Arc::new(
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(Authorities { own, signed })).with_no_client_auth(),
+        builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(Authorities { own, signed }))
+            .with_no_client_auth(),
     ))
 }
 
 /// Connects to `HOST:PORT`, and checks the server's certificate.
 pub(super) fn connect(tls: &Arc<ClientConfig>, server: &str) -> io::Result<Link> {
-    let host = server.rsplit_once(':').map_or(server, |(host, _)| host).trim_matches(['[', ']']);
+    let host = server
+        .rsplit_once(':')
+        .map_or(server, |(host, _)| host)
+        .trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let mut socket = Err(io::ErrorKind::HostUnreachable.into());
     for address in server.to_socket_addrs()? {
         socket = socket.or_else(|_: io::Error| TcpStream::connect_timeout(&address, CONNECT_TIME));
     }
-    let mut link = StreamOwned::new(ClientConnection::new(tls.clone(), name).map_err(io::Error::other)?, socket?);
+    let mut link = StreamOwned::new(
+        ClientConnection::new(tls.clone(), name).map_err(io::Error::other)?,
+        socket?,
+    );
     link.sock.set_nodelay(true)?;
     wait_at_most(&link, 3 * CONNECT_TIME)?;
     while link.conn.is_handshaking() {
@@ -98,7 +121,11 @@ fn wait_at_most(link: &Link, silence: Duration) -> io::Result<()> {
 }
 
 /// Sends a request, and reads the head of its response.
-pub(super) fn exchange(mut link: Link, request: &[u8], silence: Duration) -> io::Result<Response<BufReader<Link>>> {
+pub(super) fn exchange(
+    mut link: Link,
+    request: &[u8],
+    silence: Duration,
+) -> io::Result<Response<BufReader<Link>>> {
     wait_at_most(&link, silence)?;
     link.write_all(request)?;
     link.flush()?;
@@ -121,20 +148,41 @@ impl<R: BufRead> Response<R> {
         let mut headers = [httparse::EMPTY_HEADER; 100];
         let mut parsed = httparse::Response::new(&mut headers);
         if !parsed.parse(&head).is_ok_and(|parsed| parsed.is_complete()) {
-            return Err(io::Error::other("the server has sent no whole HTTP response"));
+            return Err(io::Error::other(
+                "the server has sent no whole HTTP response",
+            ));
         }
-        let value = |name| parsed.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value);
+        let value = |name| {
+            parsed
+                .headers
+                .iter()
+                .find(|header| header.name.eq_ignore_ascii_case(name))
+                .map(|header| header.value)
+        };
         let has_more_chunks = value("transfer-encoding").is_some();
-        let length = value("content-length").and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-        let left = if has_more_chunks { 0 } else { length.unwrap_or(u64::MAX) };
-        Ok(Response { status: parsed.code.unwrap_or_default(), source, left, has_more_chunks })
+        let length =
+            value("content-length").and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        let left = if has_more_chunks {
+            0
+        } else {
+            length.unwrap_or(u64::MAX)
+        };
+        Ok(Response {
+            status: parsed.code.unwrap_or_default(),
+            source,
+            left,
+            has_more_chunks,
+        })
     }
 
     fn begin_chunk(&mut self) -> io::Result<()> {
         // The first line may be the end of the previous chunk.
         for _ in 0..2 {
             let mut line = Vec::new();
-            self.source.by_ref().take(256).read_until(b'\n', &mut line)?;
+            self.source
+                .by_ref()
+                .take(256)
+                .read_until(b'\n', &mut line)?;
             match httparse::parse_chunk_size(&line) {
                 _ if line == b"\r\n" => {}
                 Ok(httparse::Status::Complete((_, size))) => {
@@ -154,7 +202,8 @@ impl<R: BufRead> Read for Response<R> {
             self.begin_chunk()?;
         }
         let len = self.source.by_ref().take(self.left).read(buffer)?;
-        // Without a length, the end of the connection ends the body. TLS distinguishes that from a broken connection.
+        // Without a length, the end of the connection ends the body. TLS distinguishes that from a
+        // broken connection.
         if self.left != u64::MAX {
             if len == 0 && self.left > 0 && !buffer.is_empty() {
                 return Err(io::Error::other("the response breaks off"));
@@ -175,10 +224,14 @@ mod tests {
 
     #[test]
     fn a_body_is_whole_or_fails() {
-        let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1;x\r\nc\r\n0\r\n";
+        let chunked =
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1;x\r\nc\r\n0\r\n";
         for response in [chunked, "HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nabc"] {
             assert_eq!(body(response).as_deref(), Some("abc"));
-            assert_eq!((0..response.len()).find_map(|len| body(&response[..len])), None);
+            assert_eq!(
+                (0..response.len()).find_map(|len| body(&response[..len])),
+                None
+            );
         }
         assert_eq!(body("HTTP/1.1 200 OK\r\n\r\nabc").as_deref(), Some("abc"));
     }

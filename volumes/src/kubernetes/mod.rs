@@ -1,10 +1,12 @@
 //! The driver for Kubernetes. It needs no pod.
 //!
 //! - `kubelet` answers the kubelet of this machine, through `grpc`.
-//! - `controller` runs on one of the nodes that have a kubelet. It watches the API, and gives tasks to `claims` and `snapshots`.
+//! - `controller` runs on one of the nodes that have a kubelet. It watches the API, and gives tasks
+//!   to `claims` and `snapshots`.
 //! - `setup` has the objects that an administrator applies.
 //!
-//! Invariant: a task reads its objects afresh, and each of its steps can be repeated. So no node needs a state of its own.
+//! Invariant: a task reads its objects afresh, and each of its steps can be repeated. So no node
+//! needs a state of its own.
 
 mod api;
 mod claims;
@@ -41,7 +43,8 @@ pub const DRIVER: &str = "pulsarfs";
 /// The label of the nodes that have the driver.
 pub const NODE_LABEL: &str = "pulsarfs/node";
 
-/// The addresses and credentials with which the driver reaches Kubernetes. The cluster stores them as JSON.
+/// The addresses and credentials with which the driver reaches Kubernetes. The cluster stores them
+/// as JSON.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Setting {
     /// Each API server, as `HOST:PORT`.
@@ -90,15 +93,26 @@ impl Driver {
 
     fn spawn(self: &Arc<Self>, work: impl FnOnce(&Arc<Driver>) + Send + 'static) -> Result<()> {
         let driver = self.clone();
-        thread::Builder::new().spawn(move || work(&driver)).map(drop).context(|| "cannot start a thread".into())
+        thread::Builder::new()
+            .spawn(move || work(&driver))
+            .map(drop)
+            .context(|| "cannot start a thread".into())
     }
 }
 
 struct Running(Arc<Driver>);
 
 pub(crate) fn start(volumes: &Arc<Volumes>, setting: &str) -> Result<Box<dyn Part>> {
-    let damaged = |_| Error::new(Kind::Invalid, "the setting for Kubernetes is damaged; run 'pulsar kubernetes enable' again");
-    let running = Running(Arc::new(Driver::new(volumes, serde_json::from_str(setting).map_err(damaged)?)?));
+    let damaged = |_| {
+        Error::new(
+            Kind::Invalid,
+            "the setting for Kubernetes is damaged; run 'pulsar kubernetes enable' again",
+        )
+    };
+    let running = Running(Arc::new(Driver::new(
+        volumes,
+        serde_json::from_str(setting).map_err(damaged)?,
+    )?));
     running.0.find_kubelets();
     running.0.spawn(Driver::follow_kubelets)?;
     running.0.spawn(Driver::campaign)?;
@@ -107,7 +121,10 @@ pub(crate) fn start(volumes: &Arc<Volumes>, setting: &str) -> Result<Box<dyn Par
 
 impl Part for Running {
     fn trouble(&self) -> Option<String> {
-        self.0.kubelets.trouble().or_else(|| self.0.health.lock().trouble().filter(|_| !self.is_idle()))
+        self.0
+            .kubelets
+            .trouble()
+            .or_else(|| self.0.health.lock().trouble().filter(|_| !self.is_idle()))
     }
 
     fn is_idle(&self) -> bool {
@@ -115,8 +132,13 @@ impl Part for Running {
     }
 
     fn restarted(&self, bind: &Bind, why: &str) {
-        let (pod, text) = (kubelet::pod_of(bind), format!("Pulsar has restarted a container: {why}"));
-        let _ = self.0.spawn(move |driver| driver.tell(&pod, "Warning", "VolumeRestart", &text));
+        let (pod, text) = (
+            kubelet::pod_of(bind),
+            format!("Pulsar has restarted a container: {why}"),
+        );
+        let _ = self
+            .0
+            .spawn(move |driver| driver.tell(&pod, "Warning", "VolumeRestart", &text));
     }
 }
 

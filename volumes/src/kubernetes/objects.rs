@@ -48,26 +48,42 @@ pub(super) trait Object {
     }
 
     fn has_finalizer(&self, finalizer: &str) -> bool {
-        self.texts("/metadata/finalizers").iter().any(|own| own == finalizer)
+        self.texts("/metadata/finalizers")
+            .iter()
+            .any(|own| own == finalizer)
     }
 }
 
 impl Object for Value {
     fn text(&self, path: &str) -> &str {
-        self.pointer(path).and_then(Value::as_str).unwrap_or_default()
+        self.pointer(path)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
     }
 
     fn texts(&self, path: &str) -> Vec<String> {
-        self.pointer(path).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).map(String::from).collect()
+        self.pointer(path)
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .map(String::from)
+            .collect()
     }
 
     fn annotation(&self, key: &str) -> &str {
-        self["metadata"]["annotations"][key].as_str().unwrap_or_default()
+        self["metadata"]["annotations"][key]
+            .as_str()
+            .unwrap_or_default()
     }
 }
 
 pub(super) fn claim_path(namespace: &str, name: &str) -> String {
-    format!("/api/v1/namespaces/{}/persistentvolumeclaims/{}", escape(namespace), escape(name))
+    format!(
+        "/api/v1/namespaces/{}/persistentvolumeclaims/{}",
+        escape(namespace),
+        escape(name)
+    )
 }
 
 pub(super) fn path_in(list: &str, object: &Value) -> String {
@@ -76,7 +92,11 @@ pub(super) fn path_in(list: &str, object: &Value) -> String {
 
 /// The handle of a PersistentVolume of this driver.
 pub(super) fn handle_of(volume: &Value) -> Option<Handle> {
-    volume.text("/spec/csi/volumeHandle").parse().ok().filter(|_| volume.text("/spec/csi/driver") == DRIVER)
+    volume
+        .text("/spec/csi/volumeHandle")
+        .parse()
+        .ok()
+        .filter(|_| volume.text("/spec/csi/driver") == DRIVER)
 }
 
 /// Whether the driver has made a PersistentVolume, and must now delete it.
@@ -104,7 +124,12 @@ pub(super) struct Claimed {
 
 /// Whether a volume's claim has asked for ReadWriteOnce or ReadWriteOncePod.
 pub(crate) fn is_for_one_node(spec: &Spec) -> bool {
-    Claimed::of(spec).is_some_and(|claimed| claimed.modes.iter().any(|mode| mode.starts_with("ReadWriteOnce")))
+    Claimed::of(spec).is_some_and(|claimed| {
+        claimed
+            .modes
+            .iter()
+            .any(|mode| mode.starts_with("ReadWriteOnce"))
+    })
 }
 
 impl Claimed {
@@ -114,15 +139,29 @@ impl Claimed {
 
     /// Keeps the fields of later versions.
     pub(super) fn write_to(&self, spec: &mut Spec) {
-        let (mut all, own) = (spec.kubernetes.take().and_then(|old| old.as_object().cloned()).unwrap_or_default(), json!(self));
+        let (mut all, own) = (
+            spec.kubernetes
+                .take()
+                .and_then(|old| old.as_object().cloned())
+                .unwrap_or_default(),
+            json!(self),
+        );
         all.extend(own.as_object().cloned().unwrap_or_default());
-        (spec.owner, spec.kubernetes) = (format!("{}/{}", self.namespace, self.claim), Some(all.into()));
+        (spec.owner, spec.kubernetes) = (
+            format!("{}/{}", self.namespace, self.claim),
+            Some(all.into()),
+        );
     }
 
     /// A PersistentVolume for the claim. Without `uid`, it waits for any claim of that name.
-    pub(super) fn volume(&self, name: &str, handle: &Handle, bytes: u64, is_retained: bool) -> Value {
-        let mut claim =
-            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": self.namespace, "name": self.claim});
+    pub(super) fn volume(
+        &self,
+        name: &str,
+        handle: &Handle,
+        bytes: u64,
+        is_retained: bool,
+    ) -> Value {
+        let mut claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": self.namespace, "name": self.claim});
         if !self.uid.is_empty() {
             claim["uid"] = json!(self.uid);
         }

@@ -1,4 +1,5 @@
-//! Protocol Buffers without a schema. The kubelet's messages have only numbers, texts and nested messages.
+//! Protocol Buffers without a schema. The kubelet's messages have only numbers, texts and nested
+//! messages.
 
 /// The bytes are no message, or a field has another type than its reader expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,7 +11,8 @@ enum Field<'a> {
     Bytes(&'a [u8]),
 }
 
-/// A message that has arrived. An absent field reads as zero or as empty, and the last of several wins.
+/// A message that has arrived. An absent field reads as zero or as empty, and the last of several
+/// wins.
 #[derive(Debug, Default)]
 pub(super) struct Message<'a>(Vec<(u64, Field<'a>)>);
 
@@ -20,7 +22,9 @@ impl<'a> Message<'a> {
         while !rest.is_empty() {
             let key = take_varint(&mut rest)?;
             let mut take = |len: u64, rest: &mut &'a [u8]| {
-                let bytes = rest.split_off(..usize::try_from(len).map_err(|_| Malformed)?).ok_or(Malformed)?;
+                let bytes = rest
+                    .split_off(..usize::try_from(len).map_err(|_| Malformed)?)
+                    .ok_or(Malformed)?;
                 fields.push((key >> 3, Field::Bytes(bytes)));
                 Ok(())
             };
@@ -36,7 +40,10 @@ impl<'a> Message<'a> {
     }
 
     fn all(&self, number: u64) -> impl Iterator<Item = Field<'a>> {
-        self.0.iter().filter(move |(own, _)| *own == number).map(|(_, field)| *field)
+        self.0
+            .iter()
+            .filter(move |(own, _)| *own == number)
+            .map(|(_, field)| *field)
     }
 
     pub(super) fn has(&self, number: u64) -> bool {
@@ -135,20 +142,45 @@ mod tests {
     fn fields_survive_a_round_trip() {
         let long = "é".repeat(200);
         let entry = |key, value| nested(8, &[text(1, key), text(2, value)]);
-        let bytes =
-            [number(1, u64::MAX), text(300, &long), nested(3, &[number(1, 7)]), entry("a", "1"), entry("b", "2")].concat();
+        let bytes = [
+            number(1, u64::MAX),
+            text(300, &long),
+            nested(3, &[number(1, 7)]),
+            entry("a", "1"),
+            entry("b", "2"),
+        ]
+        .concat();
         let message = Message::parse(&bytes).unwrap();
-        assert_eq!((message.number(1), message.text(300)), (Ok(u64::MAX), Ok(&*long)));
+        assert_eq!(
+            (message.number(1), message.text(300)),
+            (Ok(u64::MAX), Ok(&*long))
+        );
         assert_eq!(message.message(3).unwrap().number(1), Ok(7));
-        assert_eq!((message.lookup(8, "a"), message.lookup(8, "c")), (Ok(Some("1")), Ok(None)));
-        assert_eq!((message.number(9), message.text(9), message.has(9)), (Ok(0), Ok(""), false));
-        assert_eq!((message.text(1), message.number(3)), (Err(Malformed), Err(Malformed)));
+        assert_eq!(
+            (message.lookup(8, "a"), message.lookup(8, "c")),
+            (Ok(Some("1")), Ok(None))
+        );
+        assert_eq!(
+            (message.number(9), message.text(9), message.has(9)),
+            (Ok(0), Ok(""), false)
+        );
+        assert_eq!(
+            (message.text(1), message.number(3)),
+            (Err(Malformed), Err(Malformed))
+        );
     }
 
     #[test]
     fn lengths_beyond_the_end_are_refused() {
         let huge = [vec![0x0a], varint(u64::MAX)].concat();
-        for bytes in [&b"\x0a\x05abc"[..], b"\x08", &[0xff; 11], b"\x09\x01", b"\x0b", &huge] {
+        for bytes in [
+            &b"\x0a\x05abc"[..],
+            b"\x08",
+            &[0xff; 11],
+            b"\x09\x01",
+            b"\x0b",
+            &huge,
+        ] {
             assert_eq!(Message::parse(bytes).err(), Some(Malformed), "{bytes:?}");
         }
     }

@@ -15,7 +15,12 @@ const DOUBLINGS_MAX: u32 = 7;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Task {
     /// Gives a claim a volume, or a larger one.
-    Claim { namespace: String, name: String, uid: String, is_copy: bool },
+    Claim {
+        namespace: String,
+        name: String,
+        uid: String,
+        is_copy: bool,
+    },
     /// Ends the PersistentVolume of this name.
     Reclaim(String),
     /// Takes and deletes the snapshots of all VolumeSnapshotContents.
@@ -49,13 +54,23 @@ impl Queue {
 
     /// Starts the task that has waited longest.
     pub(super) fn start(&mut self, now: Duration) -> Option<Task> {
-        let running = Vec::from_iter(self.0.iter().filter(|(_, entry)| entry.is_running).map(|(task, _)| task.is_copy()));
+        let running = Vec::from_iter(
+            self.0
+                .iter()
+                .filter(|(_, entry)| entry.is_running)
+                .map(|(task, _)| task.is_copy()),
+        );
         let has_space = |task: &Task| {
-            running.len() < RUNNING_MAX && !(task.is_copy() && running.iter().filter(|is_copy| **is_copy).count() >= COPIES_MAX)
+            running.len() < RUNNING_MAX
+                && !(task.is_copy()
+                    && running.iter().filter(|is_copy| **is_copy).count() >= COPIES_MAX)
         };
         let is_ready = |entry: &Entry| !entry.is_running && entry.due.is_some_and(|due| due <= now);
-        let (task, entry) =
-            self.0.iter_mut().filter(|(task, entry)| is_ready(entry) && has_space(task)).min_by_key(|(_, entry)| entry.due)?;
+        let (task, entry) = self
+            .0
+            .iter_mut()
+            .filter(|(task, entry)| is_ready(entry) && has_space(task))
+            .min_by_key(|(_, entry)| entry.due)?;
         (entry.due, entry.is_running) = (None, true);
         Some(task.clone())
     }
@@ -64,7 +79,14 @@ impl Queue {
         let Entry { due, failures, .. } = self.0.remove(&task).unwrap_or_default();
         let retry = has_failed.then(|| now + Duration::from_secs(1 << failures.min(DOUBLINGS_MAX)));
         if let Some(due) = due.or(retry) {
-            self.0.insert(task, Entry { due: Some(due), is_running: false, failures: if has_failed { failures + 1 } else { 0 } });
+            self.0.insert(
+                task,
+                Entry {
+                    due: Some(due),
+                    is_running: false,
+                    failures: if has_failed { failures + 1 } else { 0 },
+                },
+            );
         }
     }
 }
@@ -106,10 +128,17 @@ mod tests {
     fn copies_leave_space_for_others() {
         let mut queue = Queue::default();
         for n in 0..20 {
-            let task = Task::Claim { namespace: String::new(), name: String::new(), uid: n.to_string(), is_copy: n < 10 };
+            let task = Task::Claim {
+                namespace: String::new(),
+                name: String::new(),
+                uid: n.to_string(),
+                is_copy: n < 10,
+            };
             queue.push(Duration::from_secs(n), task);
         }
-        let started = Vec::from_iter(std::iter::from_fn(|| queue.start(Duration::MAX)).map(|task| task.is_copy()));
+        let started = Vec::from_iter(
+            std::iter::from_fn(|| queue.start(Duration::MAX)).map(|task| task.is_copy()),
+        );
         assert_eq!(started, [true, true, false, false, false, false]);
     }
 }

@@ -26,10 +26,13 @@ pub fn list(items: &[Value]) -> Value {
 /// All that the driver needs in Kubernetes.
 #[must_use]
 pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
-    let rule =
-        |group: &str, resource: &str, verbs: &[&str]| json!({"apiGroups": [group], "resources": [resource], "verbs": verbs});
+    let rule = |group: &str, resource: &str, verbs: &[&str]| json!({"apiGroups": [group], "resources": [resource], "verbs": verbs});
     let mut rules = vec![
-        rule("", "persistentvolumes", &["list", "watch", "create", "patch", "delete"]),
+        rule(
+            "",
+            "persistentvolumes",
+            &["list", "watch", "create", "patch", "delete"],
+        ),
         rule("", "persistentvolumeclaims", &["get", "list", "watch"]),
         rule("", "persistentvolumeclaims/status", &["patch"]),
         rule("", "events", &["create"]),
@@ -38,11 +41,23 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
     let (named, mut all) = (json!({"name": NAME}), Vec::new());
     if has_snapshots {
         rules.push(rule(SNAPSHOT_GROUP, "volumesnapshots", &["get"]));
-        rules.push(rule(SNAPSHOT_GROUP, "volumesnapshotcontents", &["list", "watch", "patch"]));
-        rules.push(rule(SNAPSHOT_GROUP, "volumesnapshotcontents/status", &["patch"]));
+        rules.push(rule(
+            SNAPSHOT_GROUP,
+            "volumesnapshotcontents",
+            &["list", "watch", "patch"],
+        ));
+        rules.push(rule(
+            SNAPSHOT_GROUP,
+            "volumesnapshotcontents/status",
+            &["patch"],
+        ));
         all.push(json!({"apiVersion": SNAPSHOT_API, "kind": "VolumeSnapshotClass", "metadata": named, "driver": DRIVER, "deletionPolicy": "Delete"}));
     }
-    let class = if is_default_class { json!({"name": NAME, "annotations": {DEFAULT_CLASS: "true"}}) } else { named.clone() };
+    let class = if is_default_class {
+        json!({"name": NAME, "annotations": {DEFAULT_CLASS: "true"}})
+    } else {
+        named.clone()
+    };
     let (storage, rbac) = ("storage.k8s.io/v1", "rbac.authorization.k8s.io/v1");
     all.extend([
         json!({
@@ -71,12 +86,22 @@ pub fn objects(is_default_class: bool, has_snapshots: bool) -> Vec<Value> {
 pub fn export(volumes: &Volumes, filesystems: &[String]) -> Result<Vec<Value>> {
     let mut all = Vec::new();
     for fs in filesystems {
-        all.extend(volumes.list(fs)?.into_iter().filter_map(|(name, spec)| Some((Claimed::of(&spec)?, name, spec.size_bytes))));
+        all.extend(
+            volumes
+                .list(fs)?
+                .into_iter()
+                .filter_map(|(name, spec)| Some((Claimed::of(&spec)?, name, spec.size_bytes))),
+        );
     }
     if all.is_empty() {
-        return invalid(format!("no claim has a volume in {}", filesystems.join(" or ")));
+        return invalid(format!(
+            "no claim has a volume in {}",
+            filesystems.join(" or ")
+        ));
     }
-    all.sort_by_key(|(claimed, ..)| std::cmp::Reverse((!claimed.is_pending, claimed.since.clone())));
+    all.sort_by_key(|(claimed, ..)| {
+        std::cmp::Reverse((!claimed.is_pending, claimed.since.clone()))
+    });
     let mut taken = std::collections::BTreeSet::new();
     let export = |(mut claimed, name, size): (Claimed, crate::Name, Option<u64>)| {
         // An older volume of the same claim keeps its uid, so Kubernetes shows it as released.
@@ -84,7 +109,15 @@ pub fn export(volumes: &Volumes, filesystems: &[String]) -> Result<Vec<Value>> {
             claimed.uid.clear();
         }
         let handle = Handle::Volume(name.clone());
-        claimed.volume(name.name(), &handle, volumes.size(&handle).unwrap_or(size).unwrap_or(UNLIMITED_BYTES), true)
+        claimed.volume(
+            name.name(),
+            &handle,
+            volumes
+                .size(&handle)
+                .unwrap_or(size)
+                .unwrap_or(UNLIMITED_BYTES),
+            true,
+        )
     };
     Ok(all.into_iter().map(export).collect())
 }

@@ -1,11 +1,13 @@
-//! Serves VolumeSnapshots. Kubernetes' snapshot controller makes a VolumeSnapshotContent for each, and this module fills that.
+//! Serves VolumeSnapshots. Kubernetes' snapshot controller makes a VolumeSnapshotContent for each,
+//! and this module fills that.
 //!
-//! A snapshot covers a whole file system, so the contents that wait together share one. Its users are the contents and the
-//! PersistentVolumes that name it.
+//! A snapshot covers a whole file system, so the contents that wait together share one. Its users
+//! are the contents and the PersistentVolumes that name it.
 //!
 //! Invariants:
 //! - A content names its snapshot before that exists, so a crash leaves no snapshot without a user.
-//! - Only the deletion of its last user deletes a snapshot. So a rebuilt Kubernetes, which knows no users, deletes none.
+//! - Only the deletion of its last user deletes a snapshot. So a rebuilt Kubernetes, which knows no
+//!   users, deletes none.
 
 use super::api::{NOT_FOUND, escape, unless};
 use super::objects::{CONTENTS, Object, SNAPSHOT_GROUP, VOLUMES, handle_of, is_reclaimed, path_in};
@@ -17,9 +19,11 @@ use serde_json::{Value, json};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// The snapshot controller adds this, and leaves its removal to the driver.
-pub(super) const FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
+pub(super) const FINALIZER: &str =
+    "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
 /// The snapshot controller sets this when it agrees to a deletion.
-pub(super) const BEING_DELETED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
+pub(super) const BEING_DELETED: &str =
+    "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
 /// The names of the driver's own snapshots begin with this.
 const PREFIX: &str = "kubernetes-";
 /// The tag of the hold while a snapshot has users.
@@ -31,7 +35,8 @@ const SNAPSHOTS_MAX: usize = 200;
 
 fn is_leaving(content: &Value) -> bool {
     content.is_deleted()
-        && (!content.annotation(BEING_DELETED).is_empty() || content.text("/spec/volumeSnapshotRef/uid").is_empty())
+        && (!content.annotation(BEING_DELETED).is_empty()
+            || content.text("/spec/volumeSnapshotRef/uid").is_empty())
 }
 
 fn is_ready(content: &Value) -> bool {
@@ -45,33 +50,60 @@ fn is_imported(content: &Value) -> bool {
 
 /// The snapshot that a content names.
 fn past_of(content: &Value) -> Option<Handle> {
-    let path = if is_imported(content) { "/spec/source/snapshotHandle" } else { "/status/snapshotHandle" };
-    content.text(path).parse().ok().filter(|past: &Handle| past.snapshot().is_some() && content.text("/spec/driver") == DRIVER)
+    let path = if is_imported(content) {
+        "/spec/source/snapshotHandle"
+    } else {
+        "/status/snapshotHandle"
+    };
+    content
+        .text(path)
+        .parse()
+        .ok()
+        .filter(|past: &Handle| past.snapshot().is_some() && content.text("/spec/driver") == DRIVER)
 }
 
 pub(super) fn need(content: &Value) -> Option<Task> {
-    let has_work =
-        if is_leaving(content) { content.has_finalizer(FINALIZER) } else { !content.is_deleted() && !is_ready(content) };
+    let has_work = if is_leaving(content) {
+        content.has_finalizer(FINALIZER)
+    } else {
+        !content.is_deleted() && !is_ready(content)
+    };
     (content.text("/spec/driver") == DRIVER && has_work).then_some(Task::Snapshots)
 }
 
 impl Driver {
     pub(super) fn tend_snapshots(&self) -> Result<()> {
         let mut contents = Vec::new();
-        self.api.list(CONTENTS, &mut |content| contents.extend(need(content).map(|_| content.clone())))?;
+        self.api.list(CONTENTS, &mut |content| {
+            contents.extend(need(content).map(|_| content.clone()))
+        })?;
         let (leaving, mut waiting): (Vec<_>, Vec<_>) = contents.into_iter().partition(is_leaving);
-        // Another group of contents gets another name, so no content gets a snapshot from before its request.
+        // Another group of contents gets another name, so no content gets a snapshot from before
+        // its request.
         let mut group = DefaultHasher::new();
-        waiting.iter().filter(|content| past_of(content).is_none()).for_each(|content| content.uid().hash(&mut group));
+        waiting
+            .iter()
+            .filter(|content| past_of(content).is_none())
+            .for_each(|content| content.uid().hash(&mut group));
         let (name, mut result) = (format!("{PREFIX}{:016x}", group.finish()), Ok(()));
         for content in &leaving {
-            result = result.and(self.warn(content, "SnapshotDeleteError", self.end_content(content)));
+            result =
+                result.and(self.warn(content, "SnapshotDeleteError", self.end_content(content)));
         }
         for content in &mut waiting {
-            let done = self.name_snapshot(content, &name).and_then(|past| self.fill_content(content, &past));
-            if let Some(error) = done.as_ref().err().filter(|error| content.text("/status/error/message") != error.message) {
+            let done = self
+                .name_snapshot(content, &name)
+                .and_then(|past| self.fill_content(content, &past));
+            if let Some(error) = done
+                .as_ref()
+                .err()
+                .filter(|error| content.text("/status/error/message") != error.message)
+            {
                 // The snapshot controller shows this in the VolumeSnapshot.
-                let _ = self.set_status(content, json!({"readyToUse": false, "error": {"message": error.message}}));
+                let _ = self.set_status(
+                    content,
+                    json!({"readyToUse": false, "error": {"message": error.message}}),
+                );
             }
             result = result.and(self.warn(content, "SnapshotCreationFailed", done));
         }
@@ -80,15 +112,19 @@ impl Driver {
 
     fn set_status(&self, content: &Value, status: Value) -> Result<Value> {
         let patch = json!({"metadata": {"uid": content.uid()}, "status": status});
-        Ok(self.api.patch(&format!("{}/status", path_in(CONTENTS, content)), &patch)?)
+        Ok(self
+            .api
+            .patch(&format!("{}/status", path_in(CONTENTS, content)), &patch)?)
     }
 
     fn set_finalizer(&self, content: &Value, has_it: bool) -> super::api::Answer<Value> {
         let mut all = content.texts("/metadata/finalizers");
         all.retain(|own| own != FINALIZER);
         all.extend(has_it.then(|| FINALIZER.into()));
-        self.api
-            .patch(&path_in(CONTENTS, content), &json!({"metadata": {"resourceVersion": content.version(), "finalizers": all}}))
+        self.api.patch(
+            &path_in(CONTENTS, content),
+            &json!({"metadata": {"resourceVersion": content.version(), "finalizers": all}}),
+        )
     }
 
     fn name_snapshot(&self, content: &mut Value, name: &str) -> Result<Handle> {
@@ -106,30 +142,43 @@ impl Driver {
             return invalid(format!("{source} is a snapshot already"));
         }
         let past = source.at(name);
-        *content = self.set_status(content, json!({"snapshotHandle": past, "readyToUse": false}))?;
+        *content = self.set_status(
+            content,
+            json!({"snapshotHandle": past, "readyToUse": false}),
+        )?;
         Ok(past)
     }
 
     fn fill_content(&self, content: &Value, past: &Handle) -> Result<()> {
         let _users = self.snapshot_users.lock();
-        let (daemon, fs, name) = (&self.volumes.daemon, past.fs(), past.snapshot().unwrap_or_default());
+        let (daemon, fs, name) = (
+            &self.volumes.daemon,
+            past.fs(),
+            past.snapshot().unwrap_or_default(),
+        );
         if !is_imported(content) && self.snapshot(past)?.is_none() {
             if daemon.snapshots(fs)?.len() >= SNAPSHOTS_MAX {
                 return invalid(format!(
-                    "{fs} has {SNAPSHOTS_MAX} snapshots; delete some, or use a class with another file system"
+                    "{fs} has {SNAPSHOTS_MAX} snapshots; delete some, or use a class with another \
+                     file system"
                 ));
             }
             daemon.take_snapshot(fs, name)?;
         }
-        let size = self.volumes.open(past)?.spec.and_then(|spec| spec.size_bytes);
+        let size = self
+            .volumes
+            .open(past)?
+            .spec
+            .and_then(|spec| spec.size_bytes);
         daemon.hold_snapshot(fs, name, USED, true)?;
         // This Kubernetes may not know the other users of such a snapshot.
         if is_imported(content) && name.starts_with(PREFIX) {
             daemon.hold_snapshot(fs, name, RETAINED, true)?;
         }
-        let taken_ns = self.snapshot(past)?.map(|snapshot| snapshot.taken_s * 1_000_000_000);
-        let status =
-            json!({"snapshotHandle": past, "readyToUse": true, "creationTime": taken_ns, "restoreSize": size, "error": null});
+        let taken_ns = self
+            .snapshot(past)?
+            .map(|snapshot| snapshot.taken_s * 1_000_000_000);
+        let status = json!({"snapshotHandle": past, "readyToUse": true, "creationTime": taken_ns, "restoreSize": size, "error": null});
         self.set_status(content, status).map(drop)
     }
 
@@ -138,7 +187,9 @@ impl Driver {
             if content.text("/spec/deletionPolicy") != "Delete"
                 && let Some(snapshot) = self.snapshot(&past)?
             {
-                self.volumes.daemon.hold_snapshot(past.fs(), &snapshot.name, RETAINED, true)?;
+                self.volumes
+                    .daemon
+                    .hold_snapshot(past.fs(), &snapshot.name, RETAINED, true)?;
             }
             self.leave_snapshot_as(content.uid(), &past)?;
         }
@@ -147,29 +198,48 @@ impl Driver {
 
     fn snapshot(&self, past: &Handle) -> Result<Option<Snapshot>> {
         let all = if_found(self.volumes.daemon.snapshots(past.fs()))?.unwrap_or_default();
-        Ok(all.into_iter().find(|snapshot| Some(&*snapshot.name) == past.snapshot()))
+        Ok(all
+            .into_iter()
+            .find(|snapshot| Some(&*snapshot.name) == past.snapshot()))
     }
 
     /// Ends the use of a snapshot by a PersistentVolume.
     pub(super) fn leave_snapshot(&self, past: &Handle) -> Result<()> {
         // Without the right to list the contents, the driver cannot know the last user.
-        if self.has_snapshots { self.leave_snapshot_as("", past) } else { Ok(()) }
+        if self.has_snapshots {
+            self.leave_snapshot_as("", past)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Users that leave too do not count. Otherwise two of them could leave the snapshot to each other.
+    /// Users that leave too do not count. Otherwise two of them could leave the snapshot to each
+    /// other.
     fn leave_snapshot_as(&self, uid: &str, past: &Handle) -> Result<()> {
         let (_users, mut is_used) = (self.snapshot_users.lock(), false);
-        let is_same =
-            |other: Option<Handle>| other.is_some_and(|other| (other.fs(), other.snapshot()) == (past.fs(), past.snapshot()));
-        let stays =
-            |content: &Value| content.uid() != uid && !(is_leaving(content) && content.text("/spec/deletionPolicy") == "Delete");
-        self.api.list(CONTENTS, &mut |content| is_used |= is_same(past_of(content)) && stays(content))?;
+        let is_same = |other: Option<Handle>| {
+            other
+                .is_some_and(|other| (other.fs(), other.snapshot()) == (past.fs(), past.snapshot()))
+        };
+        let stays = |content: &Value| {
+            content.uid() != uid
+                && !(is_leaving(content) && content.text("/spec/deletionPolicy") == "Delete")
+        };
+        self.api.list(CONTENTS, &mut |content| {
+            is_used |= is_same(past_of(content)) && stays(content)
+        })?;
         if !is_used {
-            self.api.list(VOLUMES, &mut |volume| is_used |= is_same(handle_of(volume)) && !is_reclaimed(volume))?;
+            self.api.list(VOLUMES, &mut |volume| {
+                is_used |= is_same(handle_of(volume)) && !is_reclaimed(volume)
+            })?;
         }
-        let Some(Snapshot { name, holds, .. }) = self.snapshot(past)?.filter(|_| !is_used) else { return Ok(()) };
+        let Some(Snapshot { name, holds, .. }) = self.snapshot(past)?.filter(|_| !is_used) else {
+            return Ok(());
+        };
         if holds.iter().any(|tag| tag == USED) {
-            self.volumes.daemon.hold_snapshot(past.fs(), &name, USED, false)?;
+            self.volumes
+                .daemon
+                .hold_snapshot(past.fs(), &name, USED, false)?;
         }
         if name.starts_with(PREFIX) && holds.iter().all(|tag| tag == USED) {
             self.volumes.daemon.delete_snapshot(past.fs(), &name)?;
@@ -178,17 +248,34 @@ impl Driver {
     }
 
     /// The handle and the size of a VolumeSnapshot.
-    pub(super) fn snapshot_source(&self, namespace: &str, name: &str) -> Result<(Handle, Option<u64>)> {
-        let path = format!("/apis/{SNAPSHOT_GROUP}/v1/namespaces/{}/volumesnapshots/{}", escape(namespace), escape(name));
+    pub(super) fn snapshot_source(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<(Handle, Option<u64>)> {
+        let path = format!(
+            "/apis/{SNAPSHOT_GROUP}/v1/namespaces/{}/volumesnapshots/{}",
+            escape(namespace),
+            escape(name)
+        );
         let snapshot = self.api.get(&path)?.unwrap_or_default();
-        let content = self.api.find(CONTENTS, snapshot.text("/status/boundVolumeSnapshotContentName"))?.unwrap_or_default();
+        let content = self
+            .api
+            .find(
+                CONTENTS,
+                snapshot.text("/status/boundVolumeSnapshotContentName"),
+            )?
+            .unwrap_or_default();
         // Anybody can write a content's name into a VolumeSnapshot, so both must agree.
-        let is_bound = !snapshot.uid().is_empty() && content.text("/spec/volumeSnapshotRef/uid") == snapshot.uid();
+        let is_bound = !snapshot.uid().is_empty()
+            && content.text("/spec/volumeSnapshotRef/uid") == snapshot.uid();
         match past_of(&content) {
             Some(past) if is_bound && is_ready(&content) && !is_leaving(&content) => {
                 Ok((past, content["status"]["restoreSize"].as_u64()))
             }
-            _ => invalid(format!("the source {name:?} is no VolumeSnapshot of Pulsar that is ready")),
+            _ => invalid(format!(
+                "the source {name:?} is no VolumeSnapshot of Pulsar that is ready"
+            )),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! An API server for the tests, with TLS on the loopback address. It grants only the rights of [`setup::objects`].
+//! An API server for the tests, with TLS on the loopback address. It grants only the rights of
+//! [`setup::objects`].
 
 use super::objects::Object;
 use super::{Setting, setup};
@@ -37,23 +38,36 @@ pub(super) struct State {
 
 fn merge(old: &mut Value, patch: &Value) {
     match patch.as_object() {
-        Some(fields) => fields.iter().for_each(|(key, value)| merge(&mut old[key], value)),
+        Some(fields) => fields
+            .iter()
+            .for_each(|(key, value)| merge(&mut old[key], value)),
         None => *old = patch.clone(),
     }
 }
 
 impl State {
     pub(super) fn all(&self, resource: &str) -> Vec<Value> {
-        self.objects.iter().filter(|((own, ..), _)| own == resource).map(|(_, object)| object.clone()).collect()
+        self.objects
+            .iter()
+            .filter(|((own, ..), _)| own == resource)
+            .map(|(_, object)| object.clone())
+            .collect()
     }
 
     pub(super) fn get(&self, resource: &str, name: &str) -> Value {
-        self.all(resource).into_iter().find(|object| object.name() == name).unwrap_or_default()
+        self.all(resource)
+            .into_iter()
+            .find(|object| object.name() == name)
+            .unwrap_or_default()
     }
 
     /// Stores an object. A deleted one vanishes with its last finalizer.
     pub(super) fn put(&mut self, resource: &str, mut object: Value) -> Value {
-        let key = (resource.into(), object.namespace().into(), object.name().into());
+        let key = (
+            resource.into(),
+            object.namespace().into(),
+            object.name().into(),
+        );
         if self.objects.get(&key) == Some(&object) {
             return object;
         }
@@ -77,7 +91,11 @@ impl State {
     }
 
     pub(super) fn delete(&mut self, resource: &str, name: &str) {
-        self.change(resource, name, &json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}));
+        self.change(
+            resource,
+            name,
+            &json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}),
+        );
     }
 
     /// Forgets all changes so far, and ends the watches that have not seen them.
@@ -86,35 +104,62 @@ impl State {
     }
 
     fn list(&self, resource: &str, query: &BTreeMap<&str, &str>) -> Value {
-        let name = query.get("fieldSelector").map(|selector| selector.trim_start_matches("metadata.name="));
-        let after = query.get("continue").and_then(|token| token.split_once('/'));
-        let version = after.map_or(self.changes.len().to_string(), |(version, _)| version.into());
+        let name = query
+            .get("fieldSelector")
+            .map(|selector| selector.trim_start_matches("metadata.name="));
+        let after = query
+            .get("continue")
+            .and_then(|token| token.split_once('/'));
+        let version = after.map_or(self.changes.len().to_string(), |(version, _)| {
+            version.into()
+        });
         let mut items = self.all(resource);
-        items.retain(|item| name.is_none_or(|name| item.name() == name) && after.is_none_or(|(_, after)| item.name() > after));
+        items.retain(|item| {
+            name.is_none_or(|name| item.name() == name)
+                && after.is_none_or(|(_, after)| item.name() > after)
+        });
         items.sort_by_key(|item| item.name().to_owned());
-        let next = items.get(PAGE_ITEMS).map(|_| format!("{version}/{}", items[PAGE_ITEMS - 1].name()));
+        let next = items
+            .get(PAGE_ITEMS)
+            .map(|_| format!("{version}/{}", items[PAGE_ITEMS - 1].name()));
         items.truncate(PAGE_ITEMS);
         json!({"apiVersion": "v1", "kind": "SomeList", "metadata": {"resourceVersion": version, "continue": next}, "items": items})
     }
 
     fn perform(&mut self, verb: &str, mut key: Key, mut body: Value) -> Result<Value, u16> {
         if verb == "create" {
-            key.2 = if body.name().is_empty() { format!("{:06}", self.changes.len()) } else { body.name().into() };
+            key.2 = if body.name().is_empty() {
+                format!("{:06}", self.changes.len())
+            } else {
+                body.name().into()
+            };
             body["metadata"]["name"] = json!(key.2);
-            return if self.objects.contains_key(&key) { Err(409) } else { Ok(self.put(&key.0, body)) };
+            return if self.objects.contains_key(&key) {
+                Err(409)
+            } else {
+                Ok(self.put(&key.0, body))
+            };
         }
         let mut object = self.objects.get(&key).ok_or(404u16)?.clone();
         let expected = [body.version(), body.text("/preconditions/resourceVersion")];
-        if expected.iter().any(|own| !["", object.version()].contains(own)) || !["", object.uid()].contains(&body.uid()) {
+        if expected
+            .iter()
+            .any(|own| !["", object.version()].contains(own))
+            || !["", object.uid()].contains(&body.uid())
+        {
             return Err(409);
         }
         match verb {
             "delete" => self.delete(&key.0, &key.2),
             "patch" => {
-                if let Some(gone) =
-                    body["metadata"].as_object_mut().and_then(|own| own.remove("$deleteFromPrimitiveList/finalizers"))
+                if let Some(gone) = body["metadata"]
+                    .as_object_mut()
+                    .and_then(|own| own.remove("$deleteFromPrimitiveList/finalizers"))
                 {
-                    let kept = object.texts("/metadata/finalizers").into_iter().filter(|own| !gone.texts("").contains(own));
+                    let kept = object
+                        .texts("/metadata/finalizers")
+                        .into_iter()
+                        .filter(|own| !gone.texts("").contains(own));
                     body["metadata"]["finalizers"] = kept.collect();
                 }
                 merge(&mut object, &body);
@@ -135,19 +180,41 @@ pub(super) struct Server {
 impl Server {
     pub(super) fn start() -> Server {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let tls = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let tls =
+            ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
         let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
-        let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let tls = Arc::new(tls.with_single_cert(vec![own.cert.der().clone()], key).unwrap());
+        let tls = tls
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
+        let tls = Arc::new(
+            tls.with_single_cert(vec![own.cert.der().clone()], key)
+                .unwrap(),
+        );
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let servers = vec![listener.local_addr().unwrap().to_string()];
-        let setting = Setting { servers, authority: own.cert.pem(), token: TOKEN.into(), has_snapshots: true };
-        let server = Server { state: Arc::default(), setting };
+        let setting = Setting {
+            servers,
+            authority: own.cert.pem(),
+            token: TOKEN.into(),
+            has_snapshots: true,
+        };
+        let server = Server {
+            state: Arc::default(),
+            setting,
+        };
         let shared = server.clone();
         thread::spawn(move || {
-            for socket in listener.incoming().flatten().filter(|_| !shared.state().is_away) {
+            for socket in listener
+                .incoming()
+                .flatten()
+                .filter(|_| !shared.state().is_away)
+            {
                 socket.set_nodelay(true).unwrap();
-                let (server, link) = (shared.clone(), StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), socket));
+                let (server, link) = (
+                    shared.clone(),
+                    StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), socket),
+                );
                 thread::spawn(move || server.converse(BufReader::new(link)));
             }
         });
@@ -158,22 +225,37 @@ impl Server {
         self.state.lock()
     }
 
-    fn converse(&self, mut link: BufReader<StreamOwned<ServerConnection, TcpStream>>) -> io::Result<()> {
+    fn converse(
+        &self,
+        mut link: BufReader<StreamOwned<ServerConnection, TcpStream>>,
+    ) -> io::Result<()> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             if link.read_line(&mut head)? == 0 {
                 return Ok(());
             }
         }
-        let mut body = vec![0; head.lines().find_map(|line| line.strip_prefix("Content-Length: ")).unwrap().parse().unwrap()];
+        let mut body = vec![
+            0;
+            head.lines()
+                .find_map(|line| line.strip_prefix("Content-Length: "))
+                .unwrap()
+                .parse()
+                .unwrap()
+        ];
         link.read_exact(&mut body)?;
-        let [method, target, ..] = Vec::from_iter(head.split(' '))[..] else { panic!("{head}") };
+        let [method, target, ..] = Vec::from_iter(head.split(' '))[..] else {
+            panic!("{head}")
+        };
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let query = query.replace("%3D", "=").replace("%2F", "/");
         let query = BTreeMap::from_iter(query.split('&').filter_map(|pair| pair.split_once('=')));
         let steps = Vec::from_iter(path.split_once("/v1/").unwrap().1.split('/'));
-        let (namespace, steps) =
-            if let ["namespaces", namespace, rest @ ..] = &steps[..] { (*namespace, rest) } else { ("", &steps[..]) };
+        let (namespace, steps) = if let ["namespaces", namespace, rest @ ..] = &steps[..] {
+            (*namespace, rest)
+        } else {
+            ("", &steps[..])
+        };
         let (resource, name) = (steps[0], steps.get(1).copied().unwrap_or_default());
         let verb = match (method, name) {
             ("GET", "") if query.contains_key("watch") => "watch".into(),
@@ -181,13 +263,24 @@ impl Server {
             ("POST", _) => "create".into(),
             _ => method.to_lowercase(),
         };
-        let asked = [resource].into_iter().chain(steps.get(2).copied()).collect::<Vec<_>>().join("/");
-        let role = setup::objects(false, true).into_iter().find(|object| object["kind"] == "ClusterRole").unwrap();
-        let grants = |rule: &Value| rule.texts("/resources").contains(&asked) && rule.texts("/verbs").contains(&verb);
+        let asked = [resource]
+            .into_iter()
+            .chain(steps.get(2).copied())
+            .collect::<Vec<_>>()
+            .join("/");
+        let role = setup::objects(false, true)
+            .into_iter()
+            .find(|object| object["kind"] == "ClusterRole")
+            .unwrap();
+        let grants = |rule: &Value| {
+            rule.texts("/resources").contains(&asked) && rule.texts("/verbs").contains(&verb)
+        };
         let mut state = self.state();
         state.requests.push(format!("{verb} {asked}"));
         let mut hook = state.hook.take();
-        let refusal = hook.as_mut().and_then(|hook| hook(&mut state, &verb, &asked));
+        let refusal = hook
+            .as_mut()
+            .and_then(|hook| hook(&mut state, &verb, &asked));
         state.hook = hook;
         let answer = match refusal {
             Some(status) => Err(status),
@@ -195,7 +288,11 @@ impl Server {
             None if !role["rules"].as_array().unwrap().iter().any(grants) => Err(403),
             None if verb == "watch" => {
                 drop(state);
-                return self.watch(link.get_mut(), resource, query["resourceVersion"].parse().unwrap());
+                return self.watch(
+                    link.get_mut(),
+                    resource,
+                    query["resourceVersion"].parse().unwrap(),
+                );
             }
             None if verb == "list" => Ok(state.list(resource, &query)),
             None => state.perform(
@@ -205,10 +302,23 @@ impl Server {
             ),
         };
         drop(state);
-        let (status, body) =
-            answer.map_or_else(|status| (status, json!({"message": format!("{status} for {verb} {asked}")})), |body| (200, body));
+        let (status, body) = answer.map_or_else(
+            |status| {
+                (
+                    status,
+                    json!({"message": format!("{status} for {verb} {asked}")}),
+                )
+            },
+            |body| (200, body),
+        );
         let body = body.to_string();
-        link.get_mut().write_all(format!("HTTP/1.1 {status} x\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
+        link.get_mut().write_all(
+            format!(
+                "HTTP/1.1 {status} x\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            )
+            .as_bytes(),
+        )
     }
 
     fn watch(&self, link: &mut impl Write, resource: &str, mut seen: usize) -> io::Result<()> {
@@ -223,15 +333,26 @@ impl Server {
                 return Ok(());
             }
             if seen < state.oldest {
-                return send(json!({"type": "ERROR", "object": {"code": 410, "message": "too old"}}));
+                return send(
+                    json!({"type": "ERROR", "object": {"code": 410, "message": "too old"}}),
+                );
             }
-            let changes = Vec::from_iter(state.changes[seen..].iter().filter(|(own, _)| own == resource).cloned());
+            let changes = Vec::from_iter(
+                state.changes[seen..]
+                    .iter()
+                    .filter(|(own, _)| own == resource)
+                    .cloned(),
+            );
             seen = state.changes.len();
             drop(state);
-            changes.into_iter().try_for_each(|(_, object)| send(json!({"type": "MODIFIED", "object": object})))?;
+            changes
+                .into_iter()
+                .try_for_each(|(_, object)| send(json!({"type": "MODIFIED", "object": object})))?;
             thread::sleep(Duration::from_millis(10));
         }
-        send(json!({"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": seen.to_string()}}}))?;
+        send(
+            json!({"type": "BOOKMARK", "object": {"metadata": {"resourceVersion": seen.to_string()}}}),
+        )?;
         link.write_all(b"0\r\n\r\n")
     }
 }

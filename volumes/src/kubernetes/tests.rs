@@ -33,7 +33,10 @@ fn copy_of(kind: &str, name: &str) -> Value {
 
 #[track_caller]
 fn soon(condition: impl Fn() -> bool) {
-    assert!((0..6000).any(|_| condition() || (thread::sleep(Duration::from_millis(10)), false).1), "a minute has passed");
+    assert!(
+        (0..6000).any(|_| condition() || (thread::sleep(Duration::from_millis(10)), false).1),
+        "a minute has passed"
+    );
 }
 
 impl World {
@@ -44,19 +47,25 @@ impl World {
     fn with(server: Server) -> World {
         let fake = Fake::new();
         *server.state() = testing::State::default();
-        let world = World { driver: Driver::new(&fake.node("n1"), server.setting.clone()).unwrap(), fake, server };
+        let world = World {
+            driver: Driver::new(&fake.node("n1"), server.setting.clone()).unwrap(),
+            fake,
+            server,
+        };
         world.class("pulsar", &json!({}));
         world
     }
 
     fn class(&self, name: &str, more: &Value) {
-        let class = json!({"metadata": {"name": name}, "provisioner": DRIVER, "reclaimPolicy": "Delete"});
+        let class =
+            json!({"metadata": {"name": name}, "provisioner": DRIVER, "reclaimPolicy": "Delete"});
         self.server.state().put("storageclasses", class);
         self.server.state().change("storageclasses", name, more);
     }
 
     fn claim(&self, name: &str, more: &Value) -> Task {
-        let metadata = json!({"namespace": "app", "name": name, "annotations": {PROVISIONER: DRIVER}});
+        let metadata =
+            json!({"namespace": "app", "name": name, "annotations": {PROVISIONER: DRIVER}});
         let spec = json!({"storageClassName": "pulsar", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "8Mi"}}});
         let mut state = self.server.state();
         state.put(CLAIMS, json!({"metadata": metadata, "spec": spec}));
@@ -66,9 +75,14 @@ impl World {
 
     fn bind(&self, claim: &str) {
         let (volume, mut state) = (name_of(claim).to_string(), self.server.state());
-        let status = json!({"phase": "Bound", "capacity": state.get(VOLUMES, &volume)["spec"]["capacity"]});
+        let status =
+            json!({"phase": "Bound", "capacity": state.get(VOLUMES, &volume)["spec"]["capacity"]});
         state.change(VOLUMES, &volume, &json!({"status": {"phase": "Bound"}}));
-        state.change(CLAIMS, claim, &json!({"spec": {"volumeName": volume}, "status": status}));
+        state.change(
+            CLAIMS,
+            claim,
+            &json!({"spec": {"volumeName": volume}, "status": status}),
+        );
     }
 
     /// A bound claim whose volume has a file with the claim's name.
@@ -88,29 +102,46 @@ impl World {
     fn snapshot(&self, name: &str, claim: &str, policy: &str) {
         let mut state = self.server.state();
         let status = json!({"boundVolumeSnapshotContentName": name});
-        let user = state.put("volumesnapshots", json!({"metadata": {"namespace": "app", "name": name}, "status": status}));
+        let user = state.put(
+            "volumesnapshots",
+            json!({"metadata": {"namespace": "app", "name": name}, "status": status}),
+        );
         let source = json!({"volumeHandle": name_of(claim).to_string()});
-        let spec =
-            json!({"driver": DRIVER, "deletionPolicy": policy, "source": source, "volumeSnapshotRef": {"uid": user.uid()}});
+        let spec = json!({"driver": DRIVER, "deletionPolicy": policy, "source": source, "volumeSnapshotRef": {"uid": user.uid()}});
         state.put(CONTENTS, json!({"metadata": {"name": name}, "spec": spec}));
     }
 
     fn delete_snapshot(&self, name: &str) {
-        self.server.state().change(CONTENTS, name, &json!({"metadata": {"annotations": {snapshots::BEING_DELETED: "yes"}}}));
+        self.server.state().change(
+            CONTENTS,
+            name,
+            &json!({"metadata": {"annotations": {snapshots::BEING_DELETED: "yes"}}}),
+        );
         self.server.state().delete(CONTENTS, name);
     }
 
     /// The holds of each snapshot.
     fn holds(&self) -> Vec<Vec<String>> {
-        self.fake.state().snapshots.values().flatten().map(|snapshot| snapshot.holds.clone()).collect()
+        self.fake
+            .state()
+            .snapshots
+            .values()
+            .flatten()
+            .map(|snapshot| snapshot.holds.clone())
+            .collect()
     }
 
     fn run(&self, task: &Task) -> Result<()> {
-        self.driver.perform(task)?.map_or(Ok(()), |next| self.run(&next))
+        self.driver
+            .perform(task)?
+            .map_or(Ok(()), |next| self.run(&next))
     }
 
     fn file(&self, claim: &str) -> PathBuf {
-        self.fake.dir(FS_NAME).join(name_of(claim).data()).join("file")
+        self.fake
+            .dir(FS_NAME)
+            .join(name_of(claim).data())
+            .join("file")
     }
 
     fn volume(&self, claim: &str) -> Value {
@@ -119,16 +150,32 @@ impl World {
 
     fn warnings(&self) -> Vec<String> {
         let events = self.server.state().all("events");
-        events.iter().filter(|event| event["type"] == "Warning").map(|event| event.text("/message").into()).collect()
+        events
+            .iter()
+            .filter(|event| event["type"] == "Warning")
+            .map(|event| event.text("/message").into())
+            .collect()
     }
 
-    /// Lets the crashed process end and an hour pass. Returns all entries beside the volumes, and these too.
+    /// Lets the crashed process end and an hour pass. Returns all entries beside the volumes, and
+    /// these too.
     fn remains(&self) -> Vec<String> {
         self.fake.state().tenancies.retain(|(.., ends)| !ends);
-        let entries = || fs::read_dir(self.fake.dir(FS_NAME).join("volumes")).into_iter().flatten().flatten();
-        entries().for_each(|entry| fs::File::open(entry.path()).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap());
+        let entries = || {
+            fs::read_dir(self.fake.dir(FS_NAME).join("volumes"))
+                .into_iter()
+                .flatten()
+                .flatten()
+        };
+        entries().for_each(|entry| {
+            fs::File::open(entry.path())
+                .unwrap()
+                .set_modified(std::time::UNIX_EPOCH)
+                .unwrap()
+        });
         self.driver.volumes.tidy(FS_NAME).unwrap();
-        let mut names = Vec::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
+        let mut names =
+            Vec::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
         names.retain(|name| ![".tidy", ".lead"].contains(&&**name));
         names.sort();
         names
@@ -138,12 +185,20 @@ impl World {
     fn start(&self, node: &str) -> Box<dyn Part> {
         let plain = self.fake.node(node);
         fs::create_dir_all(plain.site.run_dir.join("plugins_registry")).unwrap();
-        let site = Site { kubelet_dir: Some(plain.site.run_dir.clone()), ..plain.site.clone() };
-        start(&Arc::new(Volumes::new(plain.daemon.clone(), site)), &json!(self.server.setting).to_string()).unwrap()
+        let site = Site {
+            kubelet_dir: Some(plain.site.run_dir.clone()),
+            ..plain.site.clone()
+        };
+        start(
+            &Arc::new(Volumes::new(plain.daemon.clone(), site)),
+            &json!(self.server.setting).to_string(),
+        )
+        .unwrap()
     }
 }
 
-/// Runs a story with a crash at each of its steps. The story calls its second argument with the task that crashes.
+/// Runs a story with a crash at each of its steps. The story calls its second argument with the
+/// task that crashes.
 fn with_each_crash(story: impl Fn(&World, &dyn Fn(&Task))) {
     let (server, has_crashed) = (Server::start(), AtomicBool::new(true));
     let run = |steps: u32| {
@@ -163,9 +218,22 @@ fn a_copy_survives_each_crash() {
         world.filled("old");
         let task = world.claim("new", &copy_of("PersistentVolumeClaim", "old"));
         crash(&task);
-        assert!(world.volume("new").is_null() || world.file("new").exists(), "a claim could get half a volume");
-        world.run(&Task::Sweep).and_then(|()| world.run(&task)).unwrap();
-        assert_eq!((fs::read(world.file("new")).unwrap(), world.remains().len(), world.holds().len()), (b"old".into(), 2, 0));
+        assert!(
+            world.volume("new").is_null() || world.file("new").exists(),
+            "a claim could get half a volume"
+        );
+        world
+            .run(&Task::Sweep)
+            .and_then(|()| world.run(&task))
+            .unwrap();
+        assert_eq!(
+            (
+                fs::read(world.file("new")).unwrap(),
+                world.remains().len(),
+                world.holds().len()
+            ),
+            (b"old".into(), 2, 0)
+        );
         assert_eq!(world.volume("new").text("/spec/claimRef/uid"), "uid-new");
     });
 }
@@ -181,19 +249,30 @@ fn a_vanished_claim_leaves_no_volume() {
         } else {
             world.run(&world.release("new")).unwrap();
         }
-        assert_eq!((world.remains(), world.volume("new")), (Vec::new(), Value::Null));
+        assert_eq!(
+            (world.remains(), world.volume("new")),
+            (Vec::new(), Value::Null)
+        );
     });
 }
 
 #[test]
 fn a_deletion_survives_each_crash() {
     with_each_crash(|world, crash| {
-        ["gone", "kept"].iter().for_each(|claim| world.filled(claim));
+        ["gone", "kept"]
+            .iter()
+            .for_each(|claim| world.filled(claim));
         let task = world.release("gone");
         crash(&task);
-        assert!(world.volume("gone").is_object() || !world.file("gone").exists(), "nothing would remove the volume");
+        assert!(
+            world.volume("gone").is_object() || !world.file("gone").exists(),
+            "nothing would remove the volume"
+        );
         world.run(&task).unwrap();
-        assert_eq!((world.remains(), world.volume("gone")), (vec!["pvc-uid-kept".into()], Value::Null));
+        assert_eq!(
+            (world.remains(), world.volume("gone")),
+            (vec!["pvc-uid-kept".into()], Value::Null)
+        );
     });
 }
 
@@ -201,12 +280,22 @@ fn a_deletion_survives_each_crash() {
 fn growth_survives_each_crash() {
     with_each_crash(|world, crash| {
         world.filled("db");
-        world.server.state().change(CLAIMS, "db", &json!({"spec": {"resources": {"requests": {"storage": "1G"}}}}));
+        world.server.state().change(
+            CLAIMS,
+            "db",
+            &json!({"spec": {"resources": {"requests": {"storage": "1G"}}}}),
+        );
         let need = || claims::need_of_claim(&world.server.state().get(CLAIMS, "db"));
         crash(&need().unwrap());
         need().iter().for_each(|task| world.run(task).unwrap());
-        assert_eq!(Vec::from_iter(world.fake.state().limits.values().copied()), [Some(1_000_000_000)]);
-        assert_eq!((need(), world.volume("db").bytes("/spec/capacity/storage")), (None, Some(1_000_000_000)));
+        assert_eq!(
+            Vec::from_iter(world.fake.state().limits.values().copied()),
+            [Some(1_000_000_000)]
+        );
+        assert_eq!(
+            (need(), world.volume("db").bytes("/spec/capacity/storage")),
+            (None, Some(1_000_000_000))
+        );
     });
 }
 
@@ -217,11 +306,16 @@ fn a_late_retain_saves_the_files() {
     let task = world.release("db");
     world.server.state().hook = Some(Box::new(|state, verb, _| {
         let retain = json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}});
-        (verb == "delete").then(|| state.change(VOLUMES, "pvc-uid-db", &retain)).and(None)
+        (verb == "delete")
+            .then(|| state.change(VOLUMES, "pvc-uid-db", &retain))
+            .and(None)
     }));
     assert!(world.run(&task).unwrap_err().message.contains("409"));
     world.server.state().delete(VOLUMES, "pvc-uid-db");
-    world.run(&task).and_then(|()| world.run(&Task::Sweep)).unwrap();
+    world
+        .run(&task)
+        .and_then(|()| world.run(&Task::Sweep))
+        .unwrap();
     assert!(world.volume("db").is_null() && world.file("db").exists());
 }
 
@@ -229,9 +323,11 @@ fn a_late_retain_saves_the_files() {
 fn only_its_own_volumes_are_removed() {
     let world = World::new();
     world.filled("db");
-    for (name, handle, maker) in
-        [("twin", "pvc-uid-db", DRIVER), ("pvc-uid-db", "pvc-uid-db", ""), ("dir", "pulsar.volumes:/volumes", DRIVER)]
-    {
+    for (name, handle, maker) in [
+        ("twin", "pvc-uid-db", DRIVER),
+        ("pvc-uid-db", "pvc-uid-db", ""),
+        ("dir", "pulsar.volumes:/volumes", DRIVER),
+    ] {
         let mut volume = Claimed::default().volume(name, &handle.parse().unwrap(), 1, false);
         volume["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] = json!(maker);
         volume["status"] = json!({"phase": "Released"});
@@ -246,11 +342,28 @@ fn a_volume_in_use_stays() {
     let world = World::new();
     world.filled("db");
     let (other, task) = (world.fake.node("n2"), world.release("db"));
-    let dir = *world.fake.state().limits.keys().map(|(_, dir)| dir).next().unwrap();
-    other.daemon.take(FS_NAME, dir, "pod", Access::Shared, None).unwrap();
+    let dir = *world
+        .fake
+        .state()
+        .limits
+        .keys()
+        .map(|(_, dir)| dir)
+        .next()
+        .unwrap();
+    other
+        .daemon
+        .take(FS_NAME, dir, "pod", Access::Shared, None)
+        .unwrap();
     assert!(world.run(&task).is_err() && world.run(&task).is_err() && world.file("db").exists());
-    assert_eq!(world.warnings(), ["the volume pvc-uid-db is in use on another node: n2"]);
-    other.daemon.release(FS_NAME, "pod").and_then(|()| world.run(&task)).unwrap();
+    assert_eq!(
+        world.warnings(),
+        ["the volume pvc-uid-db is in use on another node: n2"]
+    );
+    other
+        .daemon
+        .release(FS_NAME, "pod")
+        .and_then(|()| world.run(&task))
+        .unwrap();
     assert_eq!(world.remains(), [""; 0]);
 }
 
@@ -272,24 +385,64 @@ fn each_refusal_says_why() {
     small["resources"] = json!({"requests": {"storage": "1Mi"}});
     let cases = [
         (json!({"volumeMode": "Block"}), "no raw block volumes"),
-        (json!({"selector": {"matchLabels": {"a": "b"}}}), "remove the selector"),
-        (json!({"resources": {"requests": {"storage": "9Ei"}}}), "is no size"),
-        (json!({"storageClassName": "path"}), "cannot be the name of a file system"),
-        (json!({"storageClassName": "absent"}), "no file system other"),
-        (json!({"storageClassName": "odd"}), "the parameter \"copies\""),
+        (
+            json!({"selector": {"matchLabels": {"a": "b"}}}),
+            "remove the selector",
+        ),
+        (
+            json!({"resources": {"requests": {"storage": "9Ei"}}}),
+            "is no size",
+        ),
+        (
+            json!({"storageClassName": "path"}),
+            "cannot be the name of a file system",
+        ),
+        (
+            json!({"storageClassName": "absent"}),
+            "no file system other",
+        ),
+        (
+            json!({"storageClassName": "odd"}),
+            "the parameter \"copies\"",
+        ),
         (json!({"storageClassName": "unsure"}), "'restart' is \"no\""),
-        (json!({"storageClassName": "nfs"}), "the mount option \"vers=4\""),
-        (json!({"storageClassName": "../secrets/x y"}), "no storage class"),
-        (copy_of("PersistentVolumeClaim", "../../other/persistentvolumeclaims/db"), "is no claim with a volume"),
-        (copy_of("PersistentVolumeClaim", "thief"), "is no claim with a volume"),
+        (
+            json!({"storageClassName": "nfs"}),
+            "the mount option \"vers=4\"",
+        ),
+        (
+            json!({"storageClassName": "../secrets/x y"}),
+            "no storage class",
+        ),
+        (
+            copy_of(
+                "PersistentVolumeClaim",
+                "../../other/persistentvolumeclaims/db",
+            ),
+            "is no claim with a volume",
+        ),
+        (
+            copy_of("PersistentVolumeClaim", "thief"),
+            "is no claim with a volume",
+        ),
         (copy_of("VolumeSnapshot", "none"), "is no VolumeSnapshot"),
         (copy_of("Backup", "db"), "a populator"),
-        (json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "db", "namespace": "other"}}), "within one namespace"),
+        (
+            json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "db", "namespace": "other"}}),
+            "within one namespace",
+        ),
         (small, "request 8Mi"),
     ];
     for (place, (spec, why)) in cases.iter().enumerate() {
-        assert!(world.run(&world.claim(&format!("c{place}"), spec)).is_err(), "{spec}");
-        assert!(world.warnings()[place].contains(why), "{spec}: {:?}", world.warnings().last());
+        assert!(
+            world.run(&world.claim(&format!("c{place}"), spec)).is_err(),
+            "{spec}"
+        );
+        assert!(
+            world.warnings()[place].contains(why),
+            "{spec}: {:?}",
+            world.warnings().last()
+        );
     }
     assert_eq!(world.remains(), ["pvc-uid-db"]);
 }
@@ -299,13 +452,38 @@ fn a_class_shapes_its_volumes() {
     let world = World::new();
     fs::create_dir(world.fake.dir("fast")).unwrap();
     let parameters = json!({"filesystem": "fast", "restart": "false"});
-    world.class("fast", &json!({"parameters": parameters, "reclaimPolicy": "Retain", "mountOptions": ["noexec"]}));
+    world.class(
+        "fast",
+        &json!({"parameters": parameters, "reclaimPolicy": "Retain", "mountOptions": ["noexec"]}),
+    );
     world
-        .run(&world.claim("db", &json!({"storageClassName": "fast", "accessModes": ["ReadOnlyMany", "ReadWriteMany"]})))
+        .run(&world.claim(
+            "db",
+            &json!({"storageClassName": "fast", "accessModes": ["ReadOnlyMany", "ReadWriteMany"]}),
+        ))
         .unwrap();
-    let (volume, spec) = (world.volume("db"), world.driver.volumes.spec(&"fast:pvc-uid-db".parse().unwrap()).unwrap());
-    assert_eq!((&*spec.owner, spec.never_restarts, volume.has_finalizer(FINALIZER)), ("app/db", true, false));
-    let fields = ["csi/volumeHandle", "accessModes/0", "mountOptions/0", "persistentVolumeReclaimPolicy"];
+    let (volume, spec) = (
+        world.volume("db"),
+        world
+            .driver
+            .volumes
+            .spec(&"fast:pvc-uid-db".parse().unwrap())
+            .unwrap(),
+    );
+    assert_eq!(
+        (
+            &*spec.owner,
+            spec.never_restarts,
+            volume.has_finalizer(FINALIZER)
+        ),
+        ("app/db", true, false)
+    );
+    let fields = [
+        "csi/volumeHandle",
+        "accessModes/0",
+        "mountOptions/0",
+        "persistentVolumeReclaimPolicy",
+    ];
     assert_eq!(
         fields.map(|field| volume.text(&format!("/spec/{field}"))),
         ["fast:pvc-uid-db", "ReadWriteMany", "noexec", "Retain"]
@@ -323,13 +501,31 @@ fn a_rebuilt_kubernetes_gets_its_volumes() {
     world.server.state().change(VOLUMES, "pvc-uid-old", &moved);
     world.run(&Task::Sweep).unwrap();
     *world.server.state() = testing::State::default();
-    world.run(&Task::Sweep).and_then(|()| world.run(&Task::Snapshots)).unwrap();
+    world
+        .run(&Task::Sweep)
+        .and_then(|()| world.run(&Task::Snapshots))
+        .unwrap();
     assert_eq!((world.remains().len(), world.holds().len()), (2, 1));
     let exported = setup::export(&world.driver.volumes, &[FS_NAME.into()]).unwrap();
-    let fields = ["csi/volumeHandle", "claimRef/name", "claimRef/uid", "capacity/storage", "persistentVolumeReclaimPolicy"];
-    let shown =
-        Vec::from_iter(exported.iter().map(|volume| fields.map(|field| volume.text(&format!("/spec/{field}"))).join(" ")));
-    assert_eq!(shown, ["pvc-uid-old db  8Mi Retain", "pvc-uid-db db uid-db 8Mi Retain"]);
+    let fields = [
+        "csi/volumeHandle",
+        "claimRef/name",
+        "claimRef/uid",
+        "capacity/storage",
+        "persistentVolumeReclaimPolicy",
+    ];
+    let shown = Vec::from_iter(exported.iter().map(|volume| {
+        fields
+            .map(|field| volume.text(&format!("/spec/{field}")))
+            .join(" ")
+    }));
+    assert_eq!(
+        shown,
+        [
+            "pvc-uid-old db  8Mi Retain",
+            "pvc-uid-db db uid-db 8Mi Retain"
+        ]
+    );
 }
 
 #[test]
@@ -338,8 +534,15 @@ fn an_export_has_the_true_size() {
     world.filled("db");
     let volumes = &world.driver.volumes;
     // A restore brings an old description back.
-    volumes.update(&"pvc-uid-db".parse().unwrap(), &|spec| spec.size_bytes = Some(1 << 20)).unwrap();
-    assert_eq!(setup::export(volumes, &[FS_NAME.into()]).unwrap()[0].text("/spec/capacity/storage"), "8Mi");
+    volumes
+        .update(&"pvc-uid-db".parse().unwrap(), &|spec| {
+            spec.size_bytes = Some(1 << 20)
+        })
+        .unwrap();
+    assert_eq!(
+        setup::export(volumes, &[FS_NAME.into()]).unwrap()[0].text("/spec/capacity/storage"),
+        "8Mi"
+    );
 }
 
 #[test]
@@ -352,16 +555,31 @@ fn the_last_user_deletes_a_snapshot() {
     world.run(&Task::Snapshots).unwrap();
     fs::write(world.file("a"), "later").unwrap();
     assert_eq!(world.holds(), [["kubernetes"]]);
-    assert_eq!(world.server.state().get(CONTENTS, "of-b")["status"]["restoreSize"], 8 << 20);
+    assert_eq!(
+        world.server.state().get(CONTENTS, "of-b")["status"]["restoreSize"],
+        8 << 20
+    );
     let mut source = copy_of("VolumeSnapshot", "of-a");
     world.run(&world.claim("copy", &source)).unwrap();
     source["accessModes"] = json!(["ReadOnlyMany"]);
     world.run(&world.claim("view", &source)).unwrap();
-    let view: Handle = world.volume("view").text("/spec/csi/volumeHandle").parse().unwrap();
-    assert_eq!((fs::read(world.file("copy")).unwrap(), world.remains().len()), (b"a".into(), 3));
-    ["of-a", "of-b"].iter().for_each(|name| world.delete_snapshot(name));
+    let view: Handle = world
+        .volume("view")
+        .text("/spec/csi/volumeHandle")
+        .parse()
+        .unwrap();
+    assert_eq!(
+        (fs::read(world.file("copy")).unwrap(), world.remains().len()),
+        (b"a".into(), 3)
+    );
+    ["of-a", "of-b"]
+        .iter()
+        .for_each(|name| world.delete_snapshot(name));
     world.run(&Task::Snapshots).unwrap();
-    assert!(world.server.state().all(CONTENTS).is_empty() && world.driver.volumes.exists(&view).unwrap());
+    assert!(
+        world.server.state().all(CONTENTS).is_empty()
+            && world.driver.volumes.exists(&view).unwrap()
+    );
     world.run(&world.release("view")).unwrap();
     assert!(world.holds().is_empty() && world.file("a").exists());
 }
@@ -382,7 +600,13 @@ fn a_snapshot_survives_each_crash() {
                 crash(&Task::Snapshots);
             }
             world.run(&Task::Snapshots).unwrap();
-            assert_eq!((world.holds().len(), world.server.state().all(CONTENTS).len()), (0, 0));
+            assert_eq!(
+                (
+                    world.holds().len(),
+                    world.server.state().all(CONTENTS).len()
+                ),
+                (0, 0)
+            );
         });
     }
 }
@@ -392,24 +616,43 @@ fn a_retained_snapshot_outlives_its_content() {
     let world = World::new();
     world.filled("db");
     let policies = [("a", "Delete"), ("b", "Retain"), ("c", "Delete")];
-    policies.iter().for_each(|(name, policy)| world.snapshot(name, "db", policy));
+    policies
+        .iter()
+        .for_each(|(name, policy)| world.snapshot(name, "db", policy));
     world.run(&Task::Snapshots).unwrap();
-    policies.iter().for_each(|(name, _)| world.delete_snapshot(name));
+    policies
+        .iter()
+        .for_each(|(name, _)| world.delete_snapshot(name));
     world.run(&Task::Snapshots).unwrap();
-    assert_eq!((world.holds(), world.server.state().all(CONTENTS).len()), (vec![vec!["retained".into()]], 0));
+    assert_eq!(
+        (world.holds(), world.server.state().all(CONTENTS).len()),
+        (vec![vec!["retained".into()]], 0)
+    );
 }
 
 #[test]
 fn too_many_snapshots_are_refused() {
     let world = World::new();
     world.filled("db");
-    world.fake.state().snapshots.insert(FS_NAME.into(), vec![crate::Snapshot::default(); 200]);
+    world
+        .fake
+        .state()
+        .snapshots
+        .insert(FS_NAME.into(), vec![crate::Snapshot::default(); 200]);
     world.snapshot("monday", "db", "Delete");
     let status = || world.server.state().get(CONTENTS, "monday")["status"].clone();
-    assert!(world.run(&Task::Snapshots).is_err() && status().text("/error/message").contains("has 200 snapshots"));
+    assert!(
+        world.run(&Task::Snapshots).is_err()
+            && status()
+                .text("/error/message")
+                .contains("has 200 snapshots")
+    );
     world.fake.state().snapshots.clear();
     world.run(&Task::Snapshots).unwrap();
-    assert_eq!((&status()["readyToUse"], &status()["error"]), (&json!(true), &Value::Null));
+    assert_eq!(
+        (&status()["readyToUse"], &status()["error"]),
+        (&json!(true), &Value::Null)
+    );
 }
 
 /// The lists have several pages, and one of them expires midway.
@@ -435,8 +678,11 @@ fn the_controller_outlasts_its_server() {
 
     let mut state = world.server.state();
     let mut unseen = state.get(CLAIMS, "early0");
-    (unseen["metadata"]["name"], unseen["metadata"]["uid"], unseen["spec"]["volumeName"]) =
-        (json!("unseen"), Value::Null, Value::Null);
+    (
+        unseen["metadata"]["name"],
+        unseen["metadata"]["uid"],
+        unseen["spec"]["volumeName"],
+    ) = (json!("unseen"), Value::Null, Value::Null);
     state.put(CLAIMS, unseen);
     state.compact();
     drop(state);
@@ -460,30 +706,62 @@ fn the_controller_outlasts_its_server() {
 fn the_token_reaches_no_stranger() {
     let (server, stranger) = (Server::start(), Server::start());
     let servers = [&stranger, &server].map(|own| own.setting.servers[0].clone());
-    Setting { servers: servers.clone().into(), ..server.setting.clone() }.check().unwrap();
-    let refusal = Setting { servers: servers[..1].into(), ..server.setting.clone() }.check().unwrap_err();
-    assert!(refusal.message.contains("certificate") && stranger.state().requests.is_empty(), "{refusal}");
+    Setting {
+        servers: servers.clone().into(),
+        ..server.setting.clone()
+    }
+    .check()
+    .unwrap();
+    let refusal = Setting {
+        servers: servers[..1].into(),
+        ..server.setting.clone()
+    }
+    .check()
+    .unwrap_err();
+    assert!(
+        refusal.message.contains("certificate") && stranger.state().requests.is_empty(),
+        "{refusal}"
+    );
     for token in ["old", "a\r\nHeader: b"] {
-        let refusal = Setting { token: token.into(), ..server.setting.clone() }.check().unwrap_err();
-        assert!(refusal.message.ends_with("run 'pulsar kubernetes enable' again"), "{refusal}");
+        let refusal = Setting {
+            token: token.into(),
+            ..server.setting.clone()
+        }
+        .check()
+        .unwrap_err();
+        assert!(
+            refusal
+                .message
+                .ends_with("run 'pulsar kubernetes enable' again"),
+            "{refusal}"
+        );
     }
 }
 
 #[test]
 fn a_restart_becomes_an_event() {
     let world = World::new();
-    let bind = Bind { note: "app/web-1/7".into(), ..Bind::new(Handle::Volume(name_of("db")), PathBuf::new()) };
+    let bind = Bind {
+        note: "app/web-1/7".into(),
+        ..Bind::new(Handle::Volume(name_of("db")), PathBuf::new())
+    };
     world.start("n1").restarted(&bind, "its mount has died");
     soon(|| world.warnings() == ["Pulsar has restarted a container: its mount has died"]);
-    let pod = json!({"apiVersion": "v1", "kind": "Pod", "namespace": "app", "name": "web-1", "uid": "7"});
+    let pod =
+        json!({"apiVersion": "v1", "kind": "Pod", "namespace": "app", "name": "web-1", "uid": "7"});
     assert_eq!(world.server.state().all("events")[0]["involvedObject"], pod);
 }
 
 #[test]
 fn the_socket_follows_its_directory() {
     let world = World::new();
-    let (part, registry) = (world.start("n1"), world.fake.node("n1").site.run_dir.join("plugins_registry"));
-    fs::remove_dir_all(&registry).and_then(|()| fs::create_dir(&registry)).unwrap();
+    let (part, registry) = (
+        world.start("n1"),
+        world.fake.node("n1").site.run_dir.join("plugins_registry"),
+    );
+    fs::remove_dir_all(&registry)
+        .and_then(|()| fs::create_dir(&registry))
+        .unwrap();
     soon(|| std::os::unix::net::UnixStream::connect(registry.join("pulsarfs.sock")).is_ok());
     drop(part);
     assert_eq!(fs::read_dir(&registry).unwrap().count(), 0);
@@ -493,16 +771,33 @@ fn the_socket_follows_its_directory() {
 fn a_publication_is_checked() {
     let target = "/k/pods/1/volumes/kubernetes.io~csi/v/mount";
     let parse = |mode: u64, more: Vec<u8>| {
-        let capability = nested(5, &[nested(2, &[text(3, "2000")]), nested(3, &[number(1, mode)])]);
-        match Request::parse("/csi.v1.Node/NodePublishVolume", &[text(1, "db"), text(4, target), capability, more].concat()) {
-            Ok(Request::Publish(bind)) => Ok((bind.access, bind.is_read_only, bind.group, bind.restarts)),
+        let capability = nested(
+            5,
+            &[nested(2, &[text(3, "2000")]), nested(3, &[number(1, mode)])],
+        );
+        match Request::parse(
+            "/csi.v1.Node/NodePublishVolume",
+            &[text(1, "db"), text(4, target), capability, more].concat(),
+        ) {
+            Ok(Request::Publish(bind)) => {
+                Ok((bind.access, bind.is_read_only, bind.group, bind.restarts))
+            }
             other => Err(other.unwrap_err().0),
         }
     };
     let attribute = |key, value| nested(8, &[text(1, key), text(2, value)]);
-    assert_eq!(parse(7, Vec::new()), Ok((Access::Exclusive, false, Some(2000), true)));
-    assert_eq!(parse(6, number(6, 1)), Ok((Access::Sole, true, Some(2000), true)));
-    assert_eq!(parse(3, attribute("restart", "false")), Ok((Access::Shared, true, Some(2000), false)));
+    assert_eq!(
+        parse(7, Vec::new()),
+        Ok((Access::Exclusive, false, Some(2000), true))
+    );
+    assert_eq!(
+        parse(6, number(6, 1)),
+        Ok((Access::Sole, true, Some(2000), true))
+    );
+    assert_eq!(
+        parse(3, attribute("restart", "false")),
+        Ok((Access::Shared, true, Some(2000), false))
+    );
     let wrong = [
         text(1, "../db"),
         text(1, "data:/a/../.."),
@@ -510,10 +805,25 @@ fn a_publication_is_checked() {
         text(4, "/k/pods/../volumes/kubernetes.io~csi/v/mount"),
         text(4, &target[1..]),
         nested(5, &[nested(1, &[]), nested(3, &[number(1, 5)])]),
-        nested(5, &[nested(2, &[text(3, "-1")]), nested(3, &[number(1, 5)])]),
+        nested(
+            5,
+            &[nested(2, &[text(3, "-1")]), nested(3, &[number(1, 5)])],
+        ),
         attribute("csi.storage.k8s.io/ephemeral", "true"),
         number(1, 1),
     ];
-    wrong.into_iter().for_each(|more| assert_eq!(parse(5, more.clone()), Err(Code::InvalidArgument), "{}", more.escape_ascii()));
-    assert_eq!(Request::parse("/csi.v1.Node/NodeStageVolume", &[]).unwrap_err().0, Code::Unimplemented);
+    wrong.into_iter().for_each(|more| {
+        assert_eq!(
+            parse(5, more.clone()),
+            Err(Code::InvalidArgument),
+            "{}",
+            more.escape_ascii()
+        )
+    });
+    assert_eq!(
+        Request::parse("/csi.v1.Node/NodeStageVolume", &[])
+            .unwrap_err()
+            .0,
+        Code::Unimplemented
+    );
 }

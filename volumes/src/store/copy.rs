@@ -1,11 +1,15 @@
-//! Copies the tree of a snapshot into a new volume, with owners, modes, times, extended attributes, holes and hard links.
+//! Copies the tree of a snapshot into a new volume, with owners, modes, times, extended attributes,
+//! holes and hard links.
 //!
-//! Invariant: success means that each file and each directory has passed `fsync`. So a loss during the copy fails it.
+//! Invariant: success means that each file and each directory has passed `fsync`. So a loss during
+//! the copy fails it.
 
 use super::{DEPTH_MAX, too_deep};
 use crate::dir::{Dir, is_errno};
 use parking_lot::Mutex;
-use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, SeekFrom, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::fs::{
+    self, AtFlags, FileType, Gid, Mode, OFlags, SeekFrom, Timespec, Timestamps, Uid, XattrFlags,
+};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -47,19 +51,42 @@ pub(super) fn tree(from: Dir, to: Dir) -> io::Result<()> {
         for _ in 0..THREADS {
             scope.spawn(|| {
                 while let Some((pair, name)) = next() {
-                    file(&pair, &name).map_err(|error| at(&pair, &name, &error)).and_then(|()| leave(pair)).unwrap_or_else(fail);
+                    file(&pair, &name)
+                        .map_err(|error| at(&pair, &name, &error))
+                        .and_then(|()| leave(pair))
+                        .unwrap_or_else(fail);
                 }
             });
         }
-        let mut walk = Walk { top: &top, files, failure: &failure, linked: HashMap::new() };
-        walk.directory(Pair { from, to, path: PathBuf::new() }, 0).unwrap_or_else(fail);
+        let mut walk = Walk {
+            top: &top,
+            files,
+            failure: &failure,
+            linked: HashMap::new(),
+        };
+        walk.directory(
+            Pair {
+                from,
+                to,
+                path: PathBuf::new(),
+            },
+            0,
+        )
+        .unwrap_or_else(fail);
     });
     failure.into_inner().map_or(Ok(()), Err)
 }
 
 fn at(pair: &Pair, name: &OsStr, error: &io::Error) -> io::Error {
-    let advice = if is_errno(error, Errno::DQUOT) { "; choose a larger size" } else { "" };
-    io::Error::new(error.kind(), format!("{:?}: {error}{advice}", pair.path.join(name)))
+    let advice = if is_errno(error, Errno::DQUOT) {
+        "; choose a larger size"
+    } else {
+        ""
+    };
+    io::Error::new(
+        error.kind(),
+        format!("{:?}: {error}{advice}", pair.path.join(name)),
+    )
 }
 
 impl Walk<'_> {
@@ -73,7 +100,10 @@ impl Walk<'_> {
                 return Ok(());
             }
             let name = name?;
-            if let Some(below) = self.entry(&pair, &name).map_err(|error| at(&pair, &name, &error))? {
+            if let Some(below) = self
+                .entry(&pair, &name)
+                .map_err(|error| at(&pair, &name, &error))?
+            {
                 self.directory(below, depth + 1)?;
             }
         }
@@ -84,11 +114,16 @@ impl Walk<'_> {
     fn entry(&mut self, pair: &Arc<Pair>, name: &OsStr) -> io::Result<Option<Pair>> {
         let about = pair.from.point_to(name)?.metadata()?;
         if about.is_dir() {
-            return Ok(Some(Pair { from: pair.from.enter(name)?, to: pair.to.make(name)?, path: pair.path.join(name) }));
+            return Ok(Some(Pair {
+                from: pair.from.enter(name)?,
+                to: pair.to.make(name)?,
+                path: pair.path.join(name),
+            }));
         }
         if let Some((first, left)) = self.linked.remove(&about.ino()) {
             fs::linkat(self.top, &first, &pair.to, name, AtFlags::empty())?;
-            self.linked.extend((left > 1).then(|| (about.ino(), (first, left - 1))));
+            self.linked
+                .extend((left > 1).then(|| (about.ino(), (first, left - 1))));
             return Ok(None);
         }
         if !about.is_file() {
@@ -96,20 +131,28 @@ impl Walk<'_> {
         } else if about.nlink() > 1 {
             file(pair, name)?;
         } else {
-            self.files.send((pair.clone(), name.into())).map_err(|_| io::Error::other("the copy has stopped"))?;
+            self.files
+                .send((pair.clone(), name.into()))
+                .map_err(|_| io::Error::other("the copy has stopped"))?;
         }
-        self.linked.extend((about.nlink() > 1).then(|| (about.ino(), (pair.path.join(name), about.nlink() - 1))));
+        self.linked.extend(
+            (about.nlink() > 1).then(|| (about.ino(), (pair.path.join(name), about.nlink() - 1))),
+        );
         Ok(None)
     }
 }
 
-/// A directory gets its attributes last. Otherwise new entries would change its times, and inherit its access list.
+/// A directory gets its attributes last. Otherwise new entries would change its times, and inherit
+/// its access list.
 fn leave(pair: Arc<Pair>) -> io::Result<()> {
     Arc::into_inner(pair).map_or(Ok(()), |pair| finish(&pair.from.0, &pair.to.0))
 }
 
 fn file(pair: &Pair, name: &OsStr) -> io::Result<()> {
-    let (from, to) = (pair.from.open(name, OFlags::NONBLOCK)?, pair.to.create(name)?);
+    let (from, to) = (
+        pair.from.open(name, OFlags::NONBLOCK)?,
+        pair.to.create(name)?,
+    );
     let size = from.metadata()?.len();
     let (mut piece, mut offset) = (vec![0; size.min(PIECE_BYTES) as usize], 0);
     while offset < size {
@@ -145,7 +188,10 @@ fn finish(from: &File, to: &File) -> io::Result<()> {
     std::os::unix::fs::fchown(to, Some(about.uid()), Some(about.gid()))?;
     let mut names = vec![0; XATTR_BYTES_MAX];
     let length = fs::flistxattr(from, &mut names[..])?;
-    for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != b"security.selinux") {
+    for name in names[..length]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty() && *name != b"security.selinux")
+    {
         let mut value = vec![0; XATTR_BYTES_MAX];
         let length = fs::fgetxattr(from, name, &mut value[..])?;
         fs::fsetxattr(to, name, &value[..length], XattrFlags::empty())?;
@@ -159,13 +205,34 @@ fn finish(from: &File, to: &File) -> io::Result<()> {
 fn special(pair: &Pair, name: &OsStr, about: &Metadata) -> io::Result<()> {
     let mode = Mode::from_raw_mode(about.mode());
     if about.is_symlink() {
-        fs::symlinkat(fs::readlinkat(&pair.from, name, Vec::new())?, &pair.to, name)?;
+        fs::symlinkat(
+            fs::readlinkat(&pair.from, name, Vec::new())?,
+            &pair.to,
+            name,
+        )?;
     } else {
-        fs::mknodat(&pair.to, name, FileType::from_raw_mode(about.mode()), mode, about.rdev())?;
+        fs::mknodat(
+            &pair.to,
+            name,
+            FileType::from_raw_mode(about.mode()),
+            mode,
+            about.rdev(),
+        )?;
     }
-    fs::chownat(&pair.to, name, Some(Uid::from_raw(about.uid())), Some(Gid::from_raw(about.gid())), AtFlags::SYMLINK_NOFOLLOW)?;
+    fs::chownat(
+        &pair.to,
+        name,
+        Some(Uid::from_raw(about.uid())),
+        Some(Gid::from_raw(about.gid())),
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?;
     if !about.is_symlink() {
         fs::chmodat(&pair.to, name, mode, AtFlags::empty())?;
     }
-    Ok(fs::utimensat(&pair.to, name, &times(about), AtFlags::SYMLINK_NOFOLLOW)?)
+    Ok(fs::utimensat(
+        &pair.to,
+        name,
+        &times(about),
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
 }

@@ -1,11 +1,11 @@
 //! Creates, lists, resizes and removes volumes.
 //!
-//! `volumes/NAME/data` has the quota, and is all that a container sees. `volumes/NAME/volume.json` describes the volume. A volume
-//! begins as `volumes/.new-ID`, and ends as `volumes/.trash-ID`.
+//! `volumes/NAME/data` has the quota, and is all that a container sees. `volumes/NAME/volume.json`
+//! describes the volume. A volume begins as `volumes/.new-ID`, and ends as `volumes/.trash-ID`.
 //!
 //! Invariants:
-//! - One rename makes a volume appear, after all its files are durable. One rename makes it vanish. Only a file system
-//!   without space for that rename shows a volume while its files go.
+//! - One rename makes a volume appear, after all its files are durable. One rename makes it vanish.
+//!   Only a file system without space for that rename shows a volume while its files go.
 //! - A removal or a restore has the only tenancy of its volume.
 //! - No volume gets a tenant, appears or vanishes while the restore of a directory above it runs.
 
@@ -44,7 +44,8 @@ const COMMAND: &str = "command/";
 const FS_KEY: &str = "filesystem.";
 /// A smaller volume would have space for hardly any file.
 const SIZE_MIN: u64 = 1 << 20;
-/// The deepest tree that a clone or a change of the group walks. Each level takes descriptors and stack.
+/// The deepest tree that a clone or a change of the group walks. Each level takes descriptors and
+/// stack.
 const DEPTH_MAX: usize = 500;
 
 /// The description of a volume.
@@ -103,19 +104,26 @@ pub(crate) fn own_prefix() -> String {
 }
 
 fn too_deep() -> io::Error {
-    io::Error::other(format!("it has more than {DEPTH_MAX} levels of directories"))
+    io::Error::other(format!(
+        "it has more than {DEPTH_MAX} levels of directories"
+    ))
 }
 
 /// Whether a step of a path is missing, a file or a link.
 fn is_no_directory(error: &io::Error) -> bool {
-    [Errno::NOENT, Errno::NOTDIR, Errno::LOOP].into_iter().any(|errno| is_errno(error, errno))
+    [Errno::NOENT, Errno::NOTDIR, Errno::LOOP]
+        .into_iter()
+        .any(|errno| is_errno(error, errno))
 }
 
 fn missing(handle: &Handle) -> Error {
     let text = match handle {
         Handle::Volume(name) => format!("there is no volume {name}; see 'pulsar volume list'"),
         Handle::Past(name, snapshot) => {
-            format!("no snapshot {snapshot} has the volume {name}; see 'pulsar snapshot list {}'", name.fs())
+            format!(
+                "no snapshot {snapshot} has the volume {name}; see 'pulsar snapshot list {}'",
+                name.fs()
+            )
         }
         Handle::Directory { .. } => format!("there is no directory {handle}"),
     };
@@ -123,10 +131,21 @@ fn missing(handle: &Handle) -> Error {
 }
 
 pub(crate) fn in_use(handle: &Handle, tenants: &[Tenancy]) -> Error {
-    let others = BTreeSet::from_iter(tenants.iter().filter(|tenant| !tenant.is_here).map(|tenant| &*tenant.node));
-    let place =
-        if others.is_empty() { "this node".into() } else { format!("another node: {}", Vec::from_iter(others).join(", ")) };
-    Error::new(Kind::InUse, format!("the volume {handle} is in use on {place}"))
+    let others = BTreeSet::from_iter(
+        tenants
+            .iter()
+            .filter(|tenant| !tenant.is_here)
+            .map(|tenant| &*tenant.node),
+    );
+    let place = if others.is_empty() {
+        "this node".into()
+    } else {
+        format!("another node: {}", Vec::from_iter(others).join(", "))
+    };
+    Error::new(
+        Kind::InUse,
+        format!("the volume {handle} is in use on {place}"),
+    )
 }
 
 fn read_spec(root: &Dir, handle: &Handle) -> Result<Spec> {
@@ -142,7 +161,10 @@ impl Volumes {
         let what = || format!("cannot open {}", mount.dir.display());
         let root = Dir::at(&mount.dir).context(what)?;
         if Device::of(root.metadata().context(what)?.dev()) != mount.device {
-            return Err(Error::new(Kind::Unavailable, format!("{fs} is no longer mounted on {}", mount.dir.display())));
+            return Err(Error::new(
+                Kind::Unavailable,
+                format!("{fs} is no longer mounted on {}", mount.dir.display()),
+            ));
         }
         Ok((mount, root))
     }
@@ -155,7 +177,10 @@ impl Volumes {
         let about = top.metadata().context(what)?;
         // Such a user could swap one volume for another.
         if about.uid() != nix::unistd::geteuid().as_raw() || about.mode() & 0o022 != 0 {
-            return Err(Error::new(Kind::Failed, format!("users other than root can change {fs}:/{TOP}; move it away")));
+            return Err(Error::new(
+                Kind::Failed,
+                format!("users other than root can change {fs}:/{TOP}; move it away"),
+            ));
         }
         Ok(top)
     }
@@ -163,7 +188,8 @@ impl Volumes {
     fn make_top(&self, fs: &str) -> Result<Dir> {
         if fs != FS_NAME && !self.filesystems()?.iter().any(|known| known == fs) {
             self.root(fs)?;
-            self.daemon.set_setting(&format!("{FS_KEY}{fs}"), Some(""))?;
+            self.daemon
+                .set_setting(&format!("{FS_KEY}{fs}"), Some(""))?;
         }
         if let Some(top) = if_found(self.top(fs))? {
             return Ok(top);
@@ -172,21 +198,39 @@ impl Volumes {
             self.daemon.make_filesystem()?;
         }
         let root = self.root(fs)?.1;
-        let made = root.make(TOP).map(drop).or_else(|error| if is_errno(&error, Errno::EXIST) { Ok(()) } else { Err(error) });
-        made.and_then(|()| root.sync()).context(|| format!("cannot create {fs}:/{TOP}"))?;
+        let made = root.make(TOP).map(drop).or_else(|error| {
+            if is_errno(&error, Errno::EXIST) {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        });
+        made.and_then(|()| root.sync())
+            .context(|| format!("cannot create {fs}:/{TOP}"))?;
         self.top(fs)
     }
 
     pub(crate) fn open(&self, handle: &Handle) -> Result<Opened> {
         let (mount, root) = self.root(handle.fs())?;
-        let spec = if matches!(handle, Handle::Directory { .. }) { None } else { Some(read_spec(&root, handle)?) };
+        let spec = if matches!(handle, Handle::Directory { .. }) {
+            None
+        } else {
+            Some(read_spec(&root, handle)?)
+        };
         let dir = match if_there(root.enter(handle.path())) {
             Err(error) if is_no_directory(&error) || is_errno(&error, Errno::XDEV) => {
-                return Err(Error::new(Kind::Invalid, format!("the path of {handle} leads through a link, a file or a mount")));
+                return Err(Error::new(
+                    Kind::Invalid,
+                    format!("the path of {handle} leads through a link, a file or a mount"),
+                ));
             }
             other => other.context(|| format!("cannot open {handle}"))?,
         };
-        Ok(Opened { mount, dir: dir.ok_or_else(|| missing(handle))?, spec })
+        Ok(Opened {
+            mount,
+            dir: dir.ok_or_else(|| missing(handle))?,
+            spec,
+        })
     }
 
     /// Whether a handle names a directory.
@@ -202,19 +246,35 @@ impl Volumes {
     /// The description of a volume.
     pub fn spec(&self, name: &Name) -> Result<Spec> {
         let handle = Handle::Volume(name.clone());
-        read_spec(&if_found(self.root(name.fs()))?.ok_or_else(|| missing(&handle))?.1, &handle)
+        read_spec(
+            &if_found(self.root(name.fs()))?
+                .ok_or_else(|| missing(&handle))?
+                .1,
+            &handle,
+        )
     }
 
     /// The volume in which a directory lies, if only one node may write to that volume.
     pub(crate) fn exclusive_around(&self, handle: &Handle) -> Result<Option<Name>> {
-        let Handle::Directory { fs, snapshot: None, path } = handle else { return Ok(None) };
-        let name = path.strip_prefix(TOP).ok().and_then(|below| Name::new(fs, below.iter().next()?.to_str()?).ok());
+        let Handle::Directory {
+            fs,
+            snapshot: None,
+            path,
+        } = handle
+        else {
+            return Ok(None);
+        };
+        let name = path
+            .strip_prefix(TOP)
+            .ok()
+            .and_then(|below| Name::new(fs, below.iter().next()?.to_str()?).ok());
         let Some(name) = name else { return Ok(None) };
         let spec: Spec = match self.root(fs)?.1.read(name.data().with_file_name(SPEC)) {
             Err(error) if is_no_directory(&error) => return Ok(None),
-            bytes => {
-                serde_json::from_slice(&bytes.context(|| format!("cannot read {SPEC} of the volume {name}"))?).unwrap_or_default()
-            }
+            bytes => serde_json::from_slice(
+                &bytes.context(|| format!("cannot read {SPEC} of the volume {name}"))?,
+            )
+            .unwrap_or_default(),
         };
         Ok((spec.is_exclusive || crate::kubernetes::is_for_one_node(&spec)).then_some(name))
     }
@@ -223,21 +283,34 @@ impl Volumes {
     pub fn size(&self, handle: &Handle) -> Result<Option<u64>> {
         let Opened { dir, spec, .. } = self.open(handle)?;
         let quota = match handle {
-            Handle::Volume(name) => self.daemon.usage(name.fs(), Some(dir.ino().context(|| format!("cannot open {name}"))?))?,
+            Handle::Volume(name) => self.daemon.usage(
+                name.fs(),
+                Some(dir.ino().context(|| format!("cannot open {name}"))?),
+            )?,
             _ => Vec::new(),
         };
-        Ok(quota.first().map_or(spec.and_then(|spec| spec.size_bytes), |quota| quota.size_bytes))
+        Ok(quota
+            .first()
+            .map_or(spec.and_then(|spec| spec.size_bytes), |quota| {
+                quota.size_bytes
+            }))
     }
 
     /// The file systems that may have volumes.
     pub fn filesystems(&self) -> Result<Vec<String>> {
-        let others = self.daemon.settings()?.into_keys().filter_map(|key| key.strip_prefix(FS_KEY).map(String::from));
+        let others = self
+            .daemon
+            .settings()?
+            .into_keys()
+            .filter_map(|key| key.strip_prefix(FS_KEY).map(String::from));
         Ok([FS_NAME.into()].into_iter().chain(others).collect())
     }
 
     /// The names of the volumes of a file system, in their order.
     pub(crate) fn names(&self, fs: &str) -> Result<Vec<Name>> {
-        let Some(top) = if_found(self.top(fs))? else { return Ok(Vec::new()) };
+        let Some(top) = if_found(self.top(fs))? else {
+            return Ok(Vec::new());
+        };
         let mut names = Vec::new();
         for name in top.names().context(|| format!("cannot list {fs}:/{TOP}"))? {
             let name = name.context(|| format!("cannot list {fs}:/{TOP}"))?;
@@ -247,15 +320,19 @@ impl Volumes {
         Ok(names)
     }
 
-    /// The volumes of a file system. A damaged description counts as an empty one, so that it hides no volume.
+    /// The volumes of a file system. A damaged description counts as an empty one, so that it hides
+    /// no volume.
     pub fn list(&self, fs: &str) -> Result<Vec<(Name, Spec)>> {
         let (names, mut all) = (self.names(fs)?, Vec::new());
-        let Some(top) = if_found(self.top(fs))? else { return Ok(all) };
+        let Some(top) = if_found(self.top(fs))? else {
+            return Ok(all);
+        };
         for name in names {
             match top.read(format!("{}/{SPEC}", name.name())) {
                 Err(error) if is_no_directory(&error) => {}
                 bytes => {
-                    let bytes = bytes.context(|| format!("cannot read {SPEC} of the volume {name}"))?;
+                    let bytes =
+                        bytes.context(|| format!("cannot read {SPEC} of the volume {name}"))?;
                     all.push((name, serde_json::from_slice(&bytes).unwrap_or_default()));
                 }
             }
@@ -270,8 +347,13 @@ impl Volumes {
         let mut is_new = false;
         if if_found(self.spec(name))?.is_none() {
             self.require_no_restore(name.fs(), &name.data())?;
-            let size_bytes = spec.size_bytes.or(from.map(|from| self.size(from)).transpose()?.flatten());
-            let spec = Spec { size_bytes: size_bytes.map(|size| size.max(SIZE_MIN)), ..spec.clone() };
+            let size_bytes = spec
+                .size_bytes
+                .or(from.map(|from| self.size(from)).transpose()?.flatten());
+            let spec = Spec {
+                size_bytes: size_bytes.map(|size| size.max(SIZE_MIN)),
+                ..spec.clone()
+            };
             let id = new_id().context(what)?;
             let built = self.build(&top, &id, name, &spec, from);
             // An attempt that has filled the file system has left no space for a rename.
@@ -285,26 +367,45 @@ impl Volumes {
         Ok(is_new)
     }
 
-    fn build(&self, top: &Dir, id: &str, name: &Name, spec: &Spec, from: Option<&Handle>) -> Result<bool> {
-        let (what, new) = (|| format!("cannot create the volume {name}"), format!("{NEW}{id}"));
+    fn build(
+        &self,
+        top: &Dir,
+        id: &str,
+        name: &Name,
+        spec: &Spec,
+        from: Option<&Handle>,
+    ) -> Result<bool> {
+        let (what, new) = (
+            || format!("cannot create the volume {name}"),
+            format!("{NEW}{id}"),
+        );
         let home = top.make(&new).context(what)?;
         // The lock tells `tidy` that this process still works.
         let file = home.create(SPEC).context(what)?;
-        let lock = || try_lock(&file)?.then_some(()).ok_or_else(|| io::Error::other("another process has removed its files"));
+        let lock = || {
+            try_lock(&file)?
+                .then_some(())
+                .ok_or_else(|| io::Error::other("another process has removed its files"))
+        };
         lock().and_then(|()| spec.write(&file)).context(what)?;
         let data = home.make(DATA).context(what)?;
         // A container may run as any user. The directories above keep the users of the machine out.
         rustix::fs::fchmod(&data, Mode::from_raw_mode(0o777)).context(what)?;
-        self.daemon.limit(name.fs(), data.ino().context(what)?, spec.size_bytes)?;
+        self.daemon
+            .limit(name.fs(), data.ino().context(what)?, spec.size_bytes)?;
         let copy = |from: &Handle, snapshot: &str| {
             let source = self.open(&from.at(snapshot))?.dir;
-            copy::tree(source, data.enter("").context(what)?).context(|| format!("cannot copy {from} into the volume {name}"))
+            copy::tree(source, data.enter("").context(what)?)
+                .context(|| format!("cannot copy {from} into the volume {name}"))
         };
         match from.map(|from| (from, from.snapshot())) {
             None => data.sync().context(what)?,
             Some((from, Some(snapshot))) => copy(from, snapshot)?,
             Some((from, None)) => {
-                let note = |mut file: File| file.write_all(from.fs().as_bytes()).and_then(|()| file.sync_all());
+                let note = |mut file: File| {
+                    file.write_all(from.fs().as_bytes())
+                        .and_then(|()| file.sync_all())
+                };
                 home.create(SOURCE).and_then(note).context(what)?;
                 self.daemon.take_snapshot(from.fs(), &snapshot_of(id))?;
                 copy(from, &snapshot_of(id))?;
@@ -315,7 +416,8 @@ impl Volumes {
         home.sync().context(what)?;
         // A restore removes the files that its snapshot lacks, and this description among them.
         self.require_no_restore(name.fs(), &name.data())?;
-        home.point_to(SPEC.as_ref()).context(|| format!("a restore has undone the creation of the volume {name}"))?;
+        home.point_to(SPEC.as_ref())
+            .context(|| format!("a restore has undone the creation of the volume {name}"))?;
         lock().context(what)?;
         match top.rename(&new, top, name.name()) {
             Ok(()) => Ok(true),
@@ -335,7 +437,9 @@ impl Volumes {
             let home = top.enter(name.name())?;
             if spec != old {
                 let new = format!("{NEW}{}", new_id()?);
-                let written = spec.write(&home.create(&new)?).and_then(|()| home.rename(&new, &home, SPEC));
+                let written = spec
+                    .write(&home.create(&new)?)
+                    .and_then(|()| home.rename(&new, &home, SPEC));
                 written.inspect_err(|_| drop(home.unlink(&new, AtFlags::empty())))?;
             }
             home.sync()
@@ -346,23 +450,49 @@ impl Volumes {
     /// Changes the limit of a volume, also while it is in use.
     pub fn resize(&self, name: &Name, size_bytes: Option<u64>) -> Result<()> {
         let size_bytes = size_bytes.map(|size| size.max(SIZE_MIN));
-        let dir = self.open(&Handle::Volume(name.clone()))?.dir.ino().context(|| format!("cannot open {name}"))?;
+        let dir = self
+            .open(&Handle::Volume(name.clone()))?
+            .dir
+            .ino()
+            .context(|| format!("cannot open {name}"))?;
         self.daemon.limit(name.fs(), dir, size_bytes)?;
         let noted = self.update(name, &|spec| spec.size_bytes = size_bytes);
-        noted.map_err(|error| Error::new(error.kind, format!("the new size holds, but repeat the change later: {error}")))
+        noted.map_err(|error| {
+            Error::new(
+                error.kind,
+                format!("the new size holds, but repeat the change later: {error}"),
+            )
+        })
     }
 
     /// Asks for a tenancy of an open directory.
-    pub(crate) fn take(&self, handle: &Handle, opened: &Opened, user: &str, access: Access, pid: Option<u32>) -> Result<Grant> {
+    pub(crate) fn take(
+        &self,
+        handle: &Handle,
+        opened: &Opened,
+        user: &str,
+        access: Access,
+        pid: Option<u32>,
+    ) -> Result<Grant> {
         let (fs, what) = (handle.fs(), || format!("cannot open {handle}"));
         let dir = opened.dir.ino().context(what)?;
         let grant = match (self.daemon.take(fs, dir, user, access, pid), &opened.spec) {
             // A volume that came from a backup has no quota yet.
-            (Err(error), spec) if error.kind == Kind::Failed && self.daemon.usage(fs, Some(dir))?.is_empty() => {
-                let advice = "share it among the nodes, or give it a quota with 'pulsar quota set DIR'";
-                let lacks =
-                    || Error::new(Kind::Invalid, format!("{handle} has no quota, so one node cannot have it alone; {advice}"));
-                self.daemon.limit(fs, dir, spec.as_ref().ok_or_else(lacks)?.size_bytes)?;
+            (Err(error), spec)
+                if error.kind == Kind::Failed && self.daemon.usage(fs, Some(dir))?.is_empty() =>
+            {
+                let advice =
+                    "share it among the nodes, or give it a quota with 'pulsar quota set DIR'";
+                let lacks = || {
+                    Error::new(
+                        Kind::Invalid,
+                        format!(
+                            "{handle} has no quota, so one node cannot have it alone; {advice}"
+                        ),
+                    )
+                };
+                self.daemon
+                    .limit(fs, dir, spec.as_ref().ok_or_else(lacks)?.size_bytes)?;
                 self.daemon.take(fs, dir, user, access, pid)?
             }
             (grant, _) => grant?,
@@ -373,7 +503,10 @@ impl Volumes {
         self.require_no_restore(fs, &handle.path())?;
         // Another node may have removed the volume just before.
         if self.open(handle)?.dir.ino().context(what)? != dir {
-            return Err(Error::new(Kind::Busy, format!("another node has just replaced the volume {handle}; try again")));
+            return Err(Error::new(
+                Kind::Busy,
+                format!("another node has just replaced the volume {handle}; try again"),
+            ));
         }
         Ok(grant)
     }
@@ -386,8 +519,19 @@ impl Volumes {
         let handle = Handle::Volume(name.clone());
         let user = own_prefix() + &new_id().context(|| "cannot get random numbers".into())?;
         let _bind_lock = self.bind_lock(&user)?;
-        let taken = self.take(&handle, &self.open(&handle)?, &user, Access::Sole, Some(std::process::id()));
-        if let Err(error @ Error { kind: Kind::InUse, .. }) = taken {
+        let taken = self.take(
+            &handle,
+            &self.open(&handle)?,
+            &user,
+            Access::Sole,
+            Some(std::process::id()),
+        );
+        if let Err(
+            error @ Error {
+                kind: Kind::InUse, ..
+            },
+        ) = taken
+        {
             return Err(error);
         }
         let done = taken.and_then(|_| work());
@@ -399,17 +543,23 @@ impl Volumes {
     /// Removes a volume, if it exists. [`Volumes::tidy`] then frees its space.
     pub fn remove(&self, name: &Name) -> Result<()> {
         let what = || format!("cannot remove the volume {name}");
-        let Some(top) = if_found(self.top(name.fs()))? else { return Ok(()) };
+        let Some(top) = if_found(self.top(name.fs()))? else {
+            return Ok(());
+        };
         let mut discard = || match new_id().and_then(|id| self.discard(&top, name.name(), &id)) {
-            Err(error) if is_errno(&error, Errno::NOSPC) => trash::remove_in_place(&top, name.name()).context(what),
+            Err(error) if is_errno(&error, Errno::NOSPC) => {
+                trash::remove_in_place(&top, name.name()).context(what)
+            }
             other => other.context(what),
         };
-        let has_spec = top.open(format!("{}/{SPEC}", name.name()), OFlags::PATH).is_ok();
+        let has_spec = top
+            .open(format!("{}/{SPEC}", name.name()), OFlags::PATH)
+            .is_ok();
         match top.enter(format!("{}/{DATA}", name.name())) {
             // Nobody can bind such a volume.
-            Err(error) if has_spec && is_no_directory(&error) => {
-                self.require_no_restore(name.fs(), &name.data()).and_then(|()| discard())?
-            }
+            Err(error) if has_spec && is_no_directory(&error) => self
+                .require_no_restore(name.fs(), &name.data())
+                .and_then(|()| discard())?,
             _ => _ = if_found(self.alone(name, &mut discard))?,
         }
         // A removal in place leaves the empty directory.
@@ -420,7 +570,10 @@ impl Volumes {
     /// Tries to become the one controller of the cluster.
     pub fn try_lead(&self) -> Result<Option<Lead>> {
         let what = || "cannot take the controller's lock".to_owned();
-        let file = self.make_top(FS_NAME)?.open(".lead", OFlags::RDWR | OFlags::CREATE).context(what)?;
+        let file = self
+            .make_top(FS_NAME)?
+            .open(".lead", OFlags::RDWR | OFlags::CREATE)
+            .context(what)?;
         Ok(try_lock(&file).context(what)?.then_some(Lead(file)))
     }
 }

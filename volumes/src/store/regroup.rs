@@ -1,7 +1,7 @@
 //! Gives all files of a volume to a group, as `fsGroup` of Kubernetes asks.
 //!
-//! Invariant: the top changes last, after the rest is durable. So a top with the group spares the walk, and a walk that a crash has
-//! ended begins again.
+//! Invariant: the top changes last, after the rest is durable. So a top with the group spares the
+//! walk, and a walk that a crash has ended begins again.
 
 use super::{DEPTH_MAX, too_deep};
 use crate::dir::{Dir, if_there, is_errno};
@@ -34,12 +34,21 @@ fn give(file: &File, about: &Metadata, group: u32) -> io::Result<bool> {
     if has(about, group) {
         return Ok(false);
     }
-    fs::chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
+    fs::chownat(
+        file,
+        "",
+        None,
+        Some(Gid::from_raw(group)),
+        AtFlags::EMPTY_PATH,
+    )?;
     if about.is_symlink() {
         return Ok(true);
     }
     // `fchmod` refuses a descriptor that only points to its file.
-    fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), Mode::from_raw_mode(about.mode() | bits(about)))?;
+    fs::chmod(
+        format!("/proc/self/fd/{}", file.as_raw_fd()),
+        Mode::from_raw_mode(about.mode() | bits(about)),
+    )?;
     Ok(true)
 }
 
@@ -80,6 +89,9 @@ impl Volumes {
                 break;
             }
         }
-        data.metadata().and_then(|about| give(&data.0, &about, group)).map(drop).context(what)
+        data.metadata()
+            .and_then(|about| give(&data.0, &about, group))
+            .map(drop)
+            .context(what)
     }
 }

@@ -16,27 +16,45 @@ fn handle(text: &str) -> Handle {
 }
 
 fn sized() -> Spec {
-    Spec { size_bytes: SIZE, ..Spec::default() }
+    Spec {
+        size_bytes: SIZE,
+        ..Spec::default()
+    }
 }
 
 /// Creates a volume with a few files, and returns its path.
 fn filled(volumes: &Volumes, text: &str) -> PathBuf {
     assert!(volumes.create(&name(text), &sized(), None).unwrap());
     let data = volumes.path(&handle(text)).unwrap();
-    fs::create_dir(data.join("dir")).and_then(|()| fs::write(data.join("dir/file"), "text")).unwrap();
+    fs::create_dir(data.join("dir"))
+        .and_then(|()| fs::write(data.join("dir/file"), "text"))
+        .unwrap();
     data
 }
 
-/// Lets a crashed process end, and a minute pass. Returns the names that remain after the next `tidy`.
+/// Lets a crashed process end, and a minute pass. Returns the names that remain after the next
+/// `tidy`.
 fn remains(fake: &Fake) -> Vec<String> {
     fake.state().tenancies.retain(|(.., ends)| !ends);
-    let entries = || fs::read_dir(fake.dir(FS_NAME).join(TOP)).into_iter().flatten().flatten();
+    let entries = || {
+        fs::read_dir(fake.dir(FS_NAME).join(TOP))
+            .into_iter()
+            .flatten()
+            .flatten()
+    };
     for entry in entries() {
-        File::open(entry.path()).unwrap().set_times(FileTimes::new().set_modified(UNIX_EPOCH)).unwrap();
+        File::open(entry.path())
+            .unwrap()
+            .set_times(FileTimes::new().set_modified(UNIX_EPOCH))
+            .unwrap();
     }
     fake.node("n2").tidy(FS_NAME).unwrap();
-    assert!(fake.state().snapshots.values().all(Vec::is_empty), "a snapshot is left");
-    let names = BTreeSet::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
+    assert!(
+        fake.state().snapshots.values().all(Vec::is_empty),
+        "a snapshot is left"
+    );
+    let names =
+        BTreeSet::from_iter(entries().map(|entry| entry.file_name().into_string().unwrap()));
     names.into_iter().filter(|name| name != ".tidy").collect()
 }
 
@@ -53,12 +71,26 @@ fn a_creation_survives_each_crash() {
             from.iter().for_each(|_| _ = filled(&volumes, "old"));
             let is_whole = || {
                 let data = volumes.path(&handle("new")).unwrap();
-                limit_of(&fake, &data) == SIZE && fs::read(data.join("dir/file")).ok() == from.as_ref().map(|_| b"text".into())
+                limit_of(&fake, &data) == SIZE
+                    && fs::read(data.join("dir/file")).ok() == from.as_ref().map(|_| b"text".into())
             };
-            let has_crashed = crash_after(steps, || _ = volumes.create(&name("new"), &sized(), from.as_ref()).unwrap());
-            assert!(!volumes.exists(&handle("new")).unwrap() || is_whole(), "step {steps}");
-            volumes.create(&name("new"), &sized(), from.as_ref()).unwrap();
-            assert_eq!((is_whole(), remains(&fake).len()), (true, 1 + from.iter().count()), "step {steps}");
+            let has_crashed = crash_after(steps, || {
+                _ = volumes
+                    .create(&name("new"), &sized(), from.as_ref())
+                    .unwrap()
+            });
+            assert!(
+                !volumes.exists(&handle("new")).unwrap() || is_whole(),
+                "step {steps}"
+            );
+            volumes
+                .create(&name("new"), &sized(), from.as_ref())
+                .unwrap();
+            assert_eq!(
+                (is_whole(), remains(&fake).len()),
+                (true, 1 + from.iter().count()),
+                "step {steps}"
+            );
             if !has_crashed {
                 assert!(steps > 8);
                 break;
@@ -73,11 +105,24 @@ fn a_removal_survives_each_crash() {
         let fake = Fake::new();
         let volumes = fake.node("n1");
         let [gone, kept] = ["gone", "kept"].map(|name| filled(&volumes, name).join("dir/file"));
-        let has_crashed = crash_after(steps, || volumes.remove(&name("gone")).and_then(|()| volumes.tidy(FS_NAME)).unwrap());
-        assert_eq!(volumes.exists(&handle("gone")).unwrap(), gone.exists(), "step {steps}");
+        let has_crashed = crash_after(steps, || {
+            volumes
+                .remove(&name("gone"))
+                .and_then(|()| volumes.tidy(FS_NAME))
+                .unwrap()
+        });
+        assert_eq!(
+            volumes.exists(&handle("gone")).unwrap(),
+            gone.exists(),
+            "step {steps}"
+        );
         remains(&fake);
         volumes.remove(&name("gone")).unwrap();
-        assert_eq!((remains(&fake), kept.exists()), (vec!["kept".into()], true), "step {steps}");
+        assert_eq!(
+            (remains(&fake), kept.exists()),
+            (vec!["kept".into()], true),
+            "step {steps}"
+        );
         if !has_crashed {
             assert!(steps > 10 && fake.state().tenancies.is_empty());
             break;
@@ -91,11 +136,18 @@ fn a_resize_survives_each_crash() {
         let fake = Fake::new();
         let volumes = fake.node("n1");
         let data = filled(&volumes, "db");
-        volumes.update(&name("db"), &|spec| _ = spec.unknown.insert("later".into(), 7.into())).unwrap();
+        volumes
+            .update(&name("db"), &|spec| {
+                _ = spec.unknown.insert("later".into(), 7.into())
+            })
+            .unwrap();
         let has_crashed = crash_after(steps, || volumes.resize(&name("db"), Some(1)).unwrap());
         volumes.resize(&name("db"), Some(1)).unwrap();
         let spec = volumes.spec(&name("db")).unwrap();
-        assert_eq!((spec.size_bytes, limit_of(&fake, &data), spec.unknown.len()), (Some(SIZE_MIN), Some(SIZE_MIN), 1));
+        assert_eq!(
+            (spec.size_bytes, limit_of(&fake, &data), spec.unknown.len()),
+            (Some(SIZE_MIN), Some(SIZE_MIN), 1)
+        );
         if !has_crashed {
             break;
         }
@@ -107,26 +159,56 @@ fn a_clone_keeps_all_attributes() {
     let volumes = Fake::new().node("n1");
     let data = filled(&volumes, "old");
     let sparse = File::create(data.join("sparse")).unwrap();
-    sparse.write_all_at(&vec![7; 3 << 19], 1 << 30).and_then(|()| sparse.set_len(1 << 31)).unwrap();
-    fs::hard_link(data.join("dir/file"), data.join("link")).and_then(|()| symlink("/etc", data.join("out"))).unwrap();
+    sparse
+        .write_all_at(&vec![7; 3 << 19], 1 << 30)
+        .and_then(|()| sparse.set_len(1 << 31))
+        .unwrap();
+    fs::hard_link(data.join("dir/file"), data.join("link"))
+        .and_then(|()| symlink("/etc", data.join("out")))
+        .unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, data.join("pipe"), Mode::RWXU).unwrap();
-    let has_xattrs = rustix::fs::setxattr(data.join("dir"), "user.a", b"1", rustix::fs::XattrFlags::empty()).is_ok();
+    let has_xattrs = rustix::fs::setxattr(
+        data.join("dir"),
+        "user.a",
+        b"1",
+        rustix::fs::XattrFlags::empty(),
+    )
+    .is_ok();
     fs::set_permissions(data.join("link"), fs::Permissions::from_mode(0o4751)).unwrap();
-    File::open(data.join("dir")).unwrap().set_modified(UNIX_EPOCH + Duration::new(5, 6)).unwrap();
-    volumes.create(&name("new"), &Spec::default(), Some(&handle("old"))).unwrap();
+    File::open(data.join("dir"))
+        .unwrap()
+        .set_modified(UNIX_EPOCH + Duration::new(5, 6))
+        .unwrap();
+    volumes
+        .create(&name("new"), &Spec::default(), Some(&handle("old")))
+        .unwrap();
     let copy = volumes.path(&handle("new")).unwrap();
     for path in ["", "dir", "dir/file", "link", "out", "pipe", "sparse"] {
         let [old, new] = [&data, &copy].map(|top| top.join(path).symlink_metadata().unwrap());
         let facts = |about: &fs::Metadata| {
-            (about.mode(), about.nlink(), about.modified().unwrap(), about.is_file().then_some(about.len()))
+            (
+                about.mode(),
+                about.nlink(),
+                about.modified().unwrap(),
+                about.is_file().then_some(about.len()),
+            )
         };
         assert_eq!(facts(&old), facts(&new), "{path}");
         assert!(new.blocks() < 8 << 10, "{path}");
     }
     let mut bytes = [0; 2];
-    File::open(copy.join("sparse")).unwrap().read_exact_at(&mut bytes, (1 << 30) + (3 << 19) - 1).unwrap();
-    assert_eq!((bytes, volumes.spec(&name("new")).unwrap().size_bytes), ([7, 0], SIZE));
-    assert_eq!(rustix::fs::getxattr(copy.join("dir"), "user.a", &mut bytes[..]).is_ok(), has_xattrs);
+    File::open(copy.join("sparse"))
+        .unwrap()
+        .read_exact_at(&mut bytes, (1 << 30) + (3 << 19) - 1)
+        .unwrap();
+    assert_eq!(
+        (bytes, volumes.spec(&name("new")).unwrap().size_bytes),
+        ([7, 0], SIZE)
+    );
+    assert_eq!(
+        rustix::fs::getxattr(copy.join("dir"), "user.a", &mut bytes[..]).is_ok(),
+        has_xattrs
+    );
 }
 
 #[test]
@@ -135,8 +217,14 @@ fn a_tenant_prevents_the_removal() {
     let (one, two) = (fake.node("n1"), fake.node("n2"));
     let data = filled(&one, "db");
     one.lend(&handle("db"), "docker-1", Duration::MAX).unwrap();
-    assert_eq!(two.remove(&name("db")).unwrap_err().message, "the volume db is in use on another node: n1");
-    assert_eq!(one.remove(&name("db")).unwrap_err().message, "the volume db is in use on this node");
+    assert_eq!(
+        two.remove(&name("db")).unwrap_err().message,
+        "the volume db is in use on another node: n1"
+    );
+    assert_eq!(
+        one.remove(&name("db")).unwrap_err().message,
+        "the volume db is in use on this node"
+    );
     assert!(data.exists());
 }
 
@@ -146,14 +234,37 @@ fn links_lead_nowhere() {
     let volumes = fake.node("n1");
     let (data, other) = (filled(&volumes, "db"), filled(&volumes, "other"));
     symlink(&other, data.join("dir/out")).unwrap();
-    volumes.regroup(&handle("db"), &Dir::at(&data).unwrap(), data.metadata().unwrap().gid()).unwrap();
+    volumes
+        .regroup(
+            &handle("db"),
+            &Dir::at(&data).unwrap(),
+            data.metadata().unwrap().gid(),
+        )
+        .unwrap();
     let is_shared = |top: &Path| top.join("dir").metadata().unwrap().mode() & 0o2770 == 0o2770;
     assert_eq!((is_shared(&data), is_shared(&other)), (true, false));
-    assert_eq!(volumes.path(&handle("pulsar.volumes:/volumes/db/data/dir/out")).unwrap_err().kind, Kind::Invalid);
-    fs::rename(&data, data.with_extension("old")).and_then(|()| symlink("../other/data", &data)).unwrap();
-    assert_eq!(volumes.lend(&handle("db"), "docker-1", Duration::MAX).unwrap_err().kind, Kind::Invalid);
+    assert_eq!(
+        volumes
+            .path(&handle("pulsar.volumes:/volumes/db/data/dir/out"))
+            .unwrap_err()
+            .kind,
+        Kind::Invalid
+    );
+    fs::rename(&data, data.with_extension("old"))
+        .and_then(|()| symlink("../other/data", &data))
+        .unwrap();
+    assert_eq!(
+        volumes
+            .lend(&handle("db"), "docker-1", Duration::MAX)
+            .unwrap_err()
+            .kind,
+        Kind::Invalid
+    );
     volumes.remove(&name("db")).unwrap();
-    assert_eq!((remains(&fake), other.join("dir/file").exists()), (vec!["other".into()], true));
+    assert_eq!(
+        (remains(&fake), other.join("dir/file").exists()),
+        (vec!["other".into()], true)
+    );
 }
 
 #[test]
@@ -162,7 +273,13 @@ fn the_trash_takes_any_depth() {
     let volumes = fake.node("n1");
     let top = Dir::at(&filled(&volumes, "deep")).unwrap();
     (0..=DEPTH_MAX).fold(top, |dir, _| dir.make("d").unwrap());
-    assert!(volumes.create(&name("new"), &sized(), Some(&handle("deep"))).unwrap_err().message.contains("levels"));
+    assert!(
+        volumes
+            .create(&name("new"), &sized(), Some(&handle("deep")))
+            .unwrap_err()
+            .message
+            .contains("levels")
+    );
     volumes.remove(&name("deep")).unwrap();
     assert!(remains(&fake).is_empty());
 }
@@ -171,7 +288,10 @@ fn the_trash_takes_any_depth() {
 fn tidy_spares_a_builder_at_work() {
     let fake = Fake::new();
     filled(&fake.node("n1"), "db");
-    let (top, new) = (fake.node("n1").top(FS_NAME).unwrap(), format!("{NEW}{}", new_id().unwrap()));
+    let (top, new) = (
+        fake.node("n1").top(FS_NAME).unwrap(),
+        format!("{NEW}{}", new_id().unwrap()),
+    );
     let file = top.make(&new).and_then(|home| home.create(SPEC)).unwrap();
     assert!(try_lock(&file).unwrap());
     top.make(".trash-of-a-user").unwrap();
@@ -187,7 +307,13 @@ fn unfinished_volumes_go_without_other_trash() {
     let top = volumes.top(FS_NAME).unwrap();
     let names = || Vec::from_iter(top.names().unwrap().flatten());
     let trash = names();
-    sized().write(&top.make(format!("{NEW}{}", new_id().unwrap())).and_then(|home| home.create(SPEC)).unwrap()).unwrap();
+    sized()
+        .write(
+            &top.make(format!("{NEW}{}", new_id().unwrap()))
+                .and_then(|home| home.create(SPEC))
+                .unwrap(),
+        )
+        .unwrap();
     volumes.tidy_unfinished(FS_NAME).unwrap();
     assert_eq!(names(), trash);
 }
@@ -200,7 +326,11 @@ fn tidy_spares_what_has_left_the_trash() {
     (0..20).for_each(|number| fs::write(data.join(number.to_string()), "").unwrap());
     volumes.remove(&name("db")).unwrap();
     let trash = fs::read_dir(&top).unwrap().next().unwrap().unwrap().path();
-    meet_after(6, move || fs::rename(trash, top.join("db")).unwrap(), || volumes.tidy(FS_NAME).unwrap());
+    meet_after(
+        6,
+        move || fs::rename(trash, top.join("db")).unwrap(),
+        || volumes.tidy(FS_NAME).unwrap(),
+    );
     assert!(fs::read_dir(data).unwrap().count() >= 15);
 }
 
@@ -209,7 +339,9 @@ fn a_volume_regains_its_quota() {
     let fake = Fake::new();
     let data = filled(&fake.node("n1"), "db");
     fake.state().limits.clear();
-    fake.node("n1").lend(&handle("db"), "docker-1", Duration::MAX).unwrap();
+    fake.node("n1")
+        .lend(&handle("db"), "docker-1", Duration::MAX)
+        .unwrap();
     assert_eq!(limit_of(&fake, &data), SIZE);
 }
 
@@ -223,7 +355,11 @@ fn a_removal_needs_no_space() {
         let has_crashed = crash_after(steps, || volumes.remove(&name("gone")).unwrap());
         remains(&fake);
         volumes.remove(&name("gone")).unwrap();
-        assert_eq!((remains(&fake), kept.exists()), (vec!["kept".into()], true), "step {steps}");
+        assert_eq!(
+            (remains(&fake), kept.exists()),
+            (vec!["kept".into()], true),
+            "step {steps}"
+        );
         IS_FULL.set(false);
         if !has_crashed {
             break;
@@ -237,7 +373,9 @@ fn a_clone_without_space_leaves_nothing() {
     let volumes = fake.node("n1");
     filled(&volumes, "old");
     IS_FULL.set(true);
-    let error = volumes.create(&name("new"), &sized(), Some(&handle("old"))).unwrap_err();
+    let error = volumes
+        .create(&name("new"), &sized(), Some(&handle("old")))
+        .unwrap_err();
     assert_eq!(remains(&fake), ["old"]);
     assert!(error.message.contains("pulsar status"), "{error}");
 }
@@ -248,20 +386,33 @@ fn a_full_file_system_empties_its_trash() {
     let volumes = fake.node("n1");
     filled(&volumes, "db");
     volumes.remove(&name("db")).unwrap();
-    let (top, new) = (volumes.top(FS_NAME).unwrap(), format!("{NEW}{}", new_id().unwrap()));
-    sized().write(&top.make(&new).and_then(|home| home.create(SPEC)).unwrap()).unwrap();
+    let (top, new) = (
+        volumes.top(FS_NAME).unwrap(),
+        format!("{NEW}{}", new_id().unwrap()),
+    );
+    sized()
+        .write(&top.make(&new).and_then(|home| home.create(SPEC)).unwrap())
+        .unwrap();
     IS_FULL.set(true);
     assert!(remains(&fake).is_empty());
 }
 
 #[test]
 fn a_crashed_clone_leaves_without_space() {
-    for (steps, tidy_steps) in (0..40).flat_map(|steps| [3, 6, 9].map(|tidy_steps| (steps, tidy_steps))) {
+    for (steps, tidy_steps) in
+        (0..40).flat_map(|steps| [3, 6, 9].map(|tidy_steps| (steps, tidy_steps)))
+    {
         let fake = Fake::new();
         let volumes = fake.node("n1");
         filled(&volumes, "old");
         IS_FULL.set(true);
-        crash_after(steps, || assert!(volumes.create(&name("new"), &sized(), Some(&handle("old"))).is_err()));
+        crash_after(steps, || {
+            assert!(
+                volumes
+                    .create(&name("new"), &sized(), Some(&handle("old")))
+                    .is_err()
+            )
+        });
         crash_after(tidy_steps, || volumes.tidy_unfinished(FS_NAME).unwrap());
         assert_eq!(remains(&fake), ["old"], "steps {steps} and {tidy_steps}");
         IS_FULL.set(false);
@@ -274,7 +425,13 @@ fn a_resize_without_space_names_its_effect() {
     let volumes = fake.node("n1");
     let data = filled(&volumes, "db");
     IS_FULL.set(true);
-    assert!(volumes.resize(&name("db"), Some(SIZE_MIN)).unwrap_err().message.starts_with("the new size holds"));
+    assert!(
+        volumes
+            .resize(&name("db"), Some(SIZE_MIN))
+            .unwrap_err()
+            .message
+            .starts_with("the new size holds")
+    );
     assert_eq!(limit_of(&fake, &data), Some(SIZE_MIN));
 }
 
@@ -284,19 +441,36 @@ fn a_clone_gets_the_true_size() {
     let volumes = fake.node("n1");
     let dir = filled(&volumes, "old").metadata().unwrap().ino();
     volumes.daemon.limit(FS_NAME, dir, Some(1 << 30)).unwrap();
-    volumes.create(&name("new"), &Spec::default(), Some(&handle("old"))).unwrap();
-    assert_eq!(limit_of(&fake, &volumes.path(&handle("new")).unwrap()), Some(1 << 30));
+    volumes
+        .create(&name("new"), &Spec::default(), Some(&handle("old")))
+        .unwrap();
+    assert_eq!(
+        limit_of(&fake, &volumes.path(&handle("new")).unwrap()),
+        Some(1 << 30)
+    );
 }
 
 #[test]
 fn other_file_systems_are_remembered() {
     let fake = Fake::new();
     let volumes = fake.node("n1");
-    assert_eq!(volumes.create(&name("fast:db"), &sized(), None).unwrap_err().kind, Kind::NotFound);
+    assert_eq!(
+        volumes
+            .create(&name("fast:db"), &sized(), None)
+            .unwrap_err()
+            .kind,
+        Kind::NotFound
+    );
     fs::create_dir(fake.dir("fast")).unwrap();
     filled(&volumes, "fast:db");
     assert_eq!(volumes.filesystems().unwrap(), [FS_NAME, "fast"]);
-    assert_eq!((volumes.list("fast").unwrap(), volumes.list(FS_NAME).unwrap()), (vec![(name("fast:db"), sized())], vec![]));
+    assert_eq!(
+        (
+            volumes.list("fast").unwrap(),
+            volumes.list(FS_NAME).unwrap()
+        ),
+        (vec![(name("fast:db"), sized())], vec![])
+    );
 }
 
 #[test]
@@ -309,14 +483,21 @@ fn a_restore_keeps_removals_and_tenants_out() {
         two.daemon.release(FS_NAME, "docker-1").unwrap();
         lent.is_err_and(|error| error.kind == Kind::Busy)
     };
-    for (path, expected) in [("/", [true, true]), ("/volumes", [true, true]), ("/volumes/db", [true, false]), ("/a", [false; 2])]
-    {
+    for (path, expected) in [
+        ("/", [true, true]),
+        ("/volumes", [true, true]),
+        ("/volumes/db", [true, false]),
+        ("/a", [false; 2]),
+    ] {
         let _restore = one.announce_restore(FS_NAME, Path::new(path)).unwrap();
         assert_eq!(["db", "db2"].map(is_busy), expected, "{path}");
     }
     let _restore = one.announce_restore(FS_NAME, Path::new("")).unwrap();
     assert_eq!(two.remove(&name("db")).unwrap_err().kind, Kind::Busy);
-    assert_eq!(two.create(&name("new"), &sized(), None).unwrap_err().kind, Kind::Busy);
+    assert_eq!(
+        two.create(&name("new"), &sized(), None).unwrap_err().kind,
+        Kind::Busy
+    );
     assert!(data[0].join("dir/file").exists() && fake.state().tenancies.len() == 1);
     fake.state().tenancies[0].1.is_up = false;
     two.remove(&name("db")).unwrap();
@@ -329,10 +510,20 @@ fn no_clone_outlasts_a_restore() {
     filled(&volumes, "old");
     let top = fake.dir(FS_NAME).join(TOP);
     let restore = move || {
-        let new = fs::read_dir(top).unwrap().flatten().find(|entry| entry.file_name() != "old").unwrap();
+        let new = fs::read_dir(top)
+            .unwrap()
+            .flatten()
+            .find(|entry| entry.file_name() != "old")
+            .unwrap();
         fs::remove_file(new.path().join(SPEC)).unwrap();
     };
-    meet_after(16, restore, || assert!(volumes.create(&name("new"), &sized(), Some(&handle("old"))).is_err()));
+    meet_after(16, restore, || {
+        assert!(
+            volumes
+                .create(&name("new"), &sized(), Some(&handle("old")))
+                .is_err()
+        )
+    });
     assert_eq!(remains(&fake), ["old"]);
 }
 
@@ -340,18 +531,44 @@ fn no_clone_outlasts_a_restore() {
 fn no_path_bypasses_an_exclusive_volume() {
     let fake = Fake::new();
     let volumes = fake.node("n1");
-    let claimed = |mode: &str| Spec { kubernetes: Some(serde_json::json!({ "modes": [mode] })), ..sized() };
-    let specs = [Spec { is_exclusive: true, ..sized() }, claimed("ReadWriteOncePod"), claimed("ReadWriteMany"), sized()];
+    let claimed = |mode: &str| Spec {
+        kubernetes: Some(serde_json::json!({ "modes": [mode] })),
+        ..sized()
+    };
+    let specs = [
+        Spec {
+            is_exclusive: true,
+            ..sized()
+        },
+        claimed("ReadWriteOncePod"),
+        claimed("ReadWriteMany"),
+        sized(),
+    ];
     // No mount succeeds there, so the test needs no root.
     let target = fake.dir(FS_NAME).join("absent");
     for (number, spec) in specs.iter().enumerate() {
-        volumes.create(&name(&format!("v{number}")), spec, None).unwrap();
-        fs::create_dir(volumes.path(&handle(&format!("v{number}"))).unwrap().join("dir")).unwrap();
+        volumes
+            .create(&name(&format!("v{number}")), spec, None)
+            .unwrap();
+        fs::create_dir(
+            volumes
+                .path(&handle(&format!("v{number}")))
+                .unwrap()
+                .join("dir"),
+        )
+        .unwrap();
         let is_refused = |below: &str, option: &str| {
             let handle = handle(&format!("{FS_NAME}:/volumes/v{number}{below}"));
-            volumes.mount_directory(&handle, &target, vec![option.into()]).unwrap_err().message.contains("exclusive volume")
+            volumes
+                .mount_directory(&handle, &target, vec![option.into()])
+                .unwrap_err()
+                .message
+                .contains("exclusive volume")
         };
-        assert_eq!(["", "/data", "/data/dir"].map(|below| is_refused(below, "rw")), [number < 2; 3]);
+        assert_eq!(
+            ["", "/data", "/data/dir"].map(|below| is_refused(below, "rw")),
+            [number < 2; 3]
+        );
         assert!(!is_refused("/data", "ro"));
     }
 }
@@ -363,6 +580,10 @@ fn a_lost_change_of_group_is_repeated() {
     let (file, group) = (data.join("dir/file"), data.metadata().unwrap().gid());
     let lost = file.clone();
     let loss = move || fs::set_permissions(lost, fs::Permissions::from_mode(0o600)).unwrap();
-    meet_after(0, loss, || volumes.regroup(&handle("db"), &Dir::at(&data).unwrap(), group).unwrap());
+    meet_after(0, loss, || {
+        volumes
+            .regroup(&handle("db"), &Dir::at(&data).unwrap(), group)
+            .unwrap()
+    });
     assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o660);
 }

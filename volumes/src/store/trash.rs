@@ -1,7 +1,8 @@
 //! Frees the space of removed volumes, and of those that a crash has left unfinished.
 //!
-//! Invariant: only a directory named `.trash-ID` is emptied, except under its builder's lock or by its only tenant. A builder fails at
-//! its own rename if its directory has got that name, or if it has lost its lock.
+//! Invariant: only a directory named `.trash-ID` is emptied, except under its builder's lock or by
+//! its only tenant. A builder fails at its own rename if its directory has got that name, or if it
+//! has lost its lock.
 
 use super::{DATA, NEW, SOURCE, SPEC, snapshot_of};
 use crate::dir::{Dir, if_there, is_errno, new_id, try_lock};
@@ -31,7 +32,10 @@ fn ids(top: &Dir, prefix: &str) -> io::Result<Vec<String>> {
     for name in top.names()? {
         let name = name?;
         let id = name.to_str().and_then(|name| name.strip_prefix(prefix));
-        ids.extend(id.filter(|id| id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())).map(String::from));
+        ids.extend(
+            id.filter(|id| id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
+                .map(String::from),
+        );
     }
     Ok(ids)
 }
@@ -43,17 +47,23 @@ struct Abandoned {
 }
 
 fn abandoned(home: &Dir) -> io::Result<Option<Abandoned>> {
-    let is_old = clock::unix_seconds().abs_diff(home.metadata()?.mtime().unsigned_abs()) > LOCK_S_MAX;
+    let is_old =
+        clock::unix_seconds().abs_diff(home.metadata()?.mtime().unsigned_abs()) > LOCK_S_MAX;
     Ok(match if_there(home.open(SPEC, OFlags::NONBLOCK))? {
         // The builder locks before it writes.
-        Some(file) if is_old || file.metadata()?.len() > 0 => try_lock(&file)?.then_some(Abandoned { lock: Some(file) }),
+        Some(file) if is_old || file.metadata()?.len() > 0 => {
+            try_lock(&file)?.then_some(Abandoned { lock: Some(file) })
+        }
         _ => is_old.then_some(Abandoned { lock: None }),
     })
 }
 
 /// Undoes `chattr +i` and `chattr +a`.
 fn unprotect(file: &File) -> io::Result<()> {
-    Ok(ioctl_setflags(file, ioctl_getflags(file)? - IFlags::IMMUTABLE - IFlags::APPEND)?)
+    Ok(ioctl_setflags(
+        file,
+        ioctl_getflags(file)? - IFlags::IMMUTABLE - IFlags::APPEND,
+    )?)
 }
 
 /// Repeats a change that a flag of the directory or of its entry has prevented.
@@ -71,9 +81,15 @@ fn despite_flags(dir: &Dir, name: &OsStr, change: &dyn Fn() -> io::Result<()>) -
     }
 }
 
-/// Removes an entry with all below it. `shelter` takes the directories that lie too deep, and shares their quota. The work ends
-/// when `check` fails.
-fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize, check: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
+/// Removes an entry with all below it. `shelter` takes the directories that lie too deep, and
+/// shares their quota. The work ends when `check` fails.
+fn remove(
+    dir: &Dir,
+    name: &OsStr,
+    shelter: Option<&Dir>,
+    depth: usize,
+    check: &dyn Fn() -> io::Result<()>,
+) -> io::Result<()> {
     check()?;
     match despite_flags(dir, name, &|| dir.unlink(name, AtFlags::empty())) {
         Err(error) if is_errno(&error, Errno::ISDIR) => {}
@@ -98,11 +114,15 @@ fn remove(dir: &Dir, name: &OsStr, shelter: Option<&Dir>, depth: usize, check: &
     }
 }
 
-/// Removes a volume without a rename. Its description goes last, so that the caller can repeat this.
+/// Removes a volume without a rename. Its description goes last, so that the caller can repeat
+/// this.
 pub(super) fn remove_in_place(top: &Dir, name: &str) -> io::Result<()> {
     let (home, check) = (top.enter(name)?, || top.point_to(name.as_ref()).map(drop));
     remove(&home, DATA.as_ref(), None, 1, &check)?;
-    for entry in Vec::from_iter(home.names()?.filter(|entry| !entry.as_ref().is_ok_and(|entry| entry == SPEC))) {
+    for entry in Vec::from_iter(
+        home.names()?
+            .filter(|entry| !entry.as_ref().is_ok_and(|entry| entry == SPEC)),
+    ) {
         remove(&home, &entry?, None, 1, &check)?;
     }
     home.unlink(SPEC, AtFlags::empty())
@@ -116,13 +136,19 @@ impl Volumes {
         Ok(())
     }
 
-    /// Empties the trash of a file system, and removes what crashes have left there. That can take long.
+    /// Empties the trash of a file system, and removes what crashes have left there. That can take
+    /// long.
     pub fn tidy(&self, fs: &str) -> Result<()> {
         let what = || format!("cannot free the space of the removed volumes of {fs}");
-        let Some(top) = if_found(self.top(fs))? else { return Ok(()) };
-        // The restore has emptied the trash before it began, and may now bring that of its snapshot back.
+        let Some(top) = if_found(self.top(fs))? else {
+            return Ok(());
+        };
+        // The restore has emptied the trash before it began, and may now bring that of its snapshot
+        // back.
         match self.require_no_restore(fs, TOP.as_ref()) {
-            Err(Error { kind: Kind::Busy, .. }) => return Ok(()),
+            Err(Error {
+                kind: Kind::Busy, ..
+            }) => return Ok(()),
             other => other?,
         }
         // A failure must not keep the trash.
@@ -131,12 +157,20 @@ impl Volumes {
             // Two nodes would take the tokens from each other.
             let lock = top.open(".tidy", OFlags::WRONLY | OFlags::CREATE);
             // A full file system has no space for the lock, and needs the space most.
-            if lock.as_ref().is_ok_and(|lock| try_lock(lock).is_ok_and(|is_locked| !is_locked)) {
+            if lock
+                .as_ref()
+                .is_ok_and(|lock| try_lock(lock).is_ok_and(|is_locked| !is_locked))
+            {
                 std::thread::sleep(TIDY_PAUSE);
                 continue;
             }
             // One failure must not prevent the removal of the others.
-            let results = Vec::from_iter(ids(&top, TRASH).context(what)?.iter().map(|id| self.empty(&top, TRASH, id)));
+            let results = Vec::from_iter(
+                ids(&top, TRASH)
+                    .context(what)?
+                    .iter()
+                    .map(|id| self.empty(&top, TRASH, id)),
+            );
             results.into_iter().collect::<Result<()>>()?;
         }
         discarded.map(drop)
@@ -144,21 +178,36 @@ impl Volumes {
 
     /// Removes only the volumes that crashes have left unfinished. It waits for no other trash.
     pub fn tidy_unfinished(&self, fs: &str) -> Result<()> {
-        let Some(top) = if_found(self.top(fs))? else { return Ok(()) };
-        self.discard_abandoned(&top)?.iter().try_for_each(|id| self.empty(&top, TRASH, id))
+        let Some(top) = if_found(self.top(fs))? else {
+            return Ok(());
+        };
+        self.discard_abandoned(&top)?
+            .iter()
+            .try_for_each(|id| self.empty(&top, TRASH, id))
     }
 
-    /// Moves the volumes whose builders have ended into the trash, and returns their ids. Without space for that, it removes them.
+    /// Moves the volumes whose builders have ended into the trash, and returns their ids. Without
+    /// space for that, it removes them.
     fn discard_abandoned(&self, top: &Dir) -> Result<Vec<String>> {
-        let (what, mut discarded) = (|| "cannot remove the unfinished volumes".to_owned(), Vec::new());
+        let (what, mut discarded) = (
+            || "cannot remove the unfinished volumes".to_owned(),
+            Vec::new(),
+        );
         for id in ids(top, NEW).context(what)? {
             let new = format!("{NEW}{id}");
-            let found = if_there(top.enter(&new).and_then(|home| abandoned(&home))).context(what)?;
-            let Some(Abandoned { lock }) = found.flatten() else { continue };
+            let found =
+                if_there(top.enter(&new).and_then(|home| abandoned(&home))).context(what)?;
+            let Some(Abandoned { lock }) = found.flatten() else {
+                continue;
+            };
             match if_there(self.discard(top, &new, &id)) {
-                Err(error) if is_errno(&error, Errno::NOSPC) && lock.is_some() => self.empty(top, NEW, &id)?,
+                Err(error) if is_errno(&error, Errno::NOSPC) && lock.is_some() => {
+                    self.empty(top, NEW, &id)?
+                }
                 // Such a directory is empty, unless its builder has just continued.
-                Err(error) if is_errno(&error, Errno::NOSPC) => top.unlink(&new, AtFlags::REMOVEDIR).context(what)?,
+                Err(error) if is_errno(&error, Errno::NOSPC) => {
+                    top.unlink(&new, AtFlags::REMOVEDIR).context(what)?
+                }
                 moved => discarded.extend(moved.context(what)?.map(|()| id)),
             }
         }
@@ -171,13 +220,19 @@ impl Volumes {
         let what = || format!("cannot remove volumes/{name}");
         let source = if_there(top.read(format!("{name}/{SOURCE}"))).context(what)?;
         if let Some(fs) = source.filter(|fs| !fs.is_empty()) {
-            if_found(self.daemon.delete_snapshot(&String::from_utf8_lossy(&fs), &snapshot_of(id)))?;
+            if_found(
+                self.daemon
+                    .delete_snapshot(&String::from_utf8_lossy(&fs), &snapshot_of(id)),
+            )?;
         }
         if prefix == NEW {
             if_there(remove_in_place(top, &name)).context(what)?;
         }
-        // A restore can give the directory its old name back, while the descriptors still lead into it.
+        // A restore can give the directory its old name back, while the descriptors still lead into
+        // it.
         let check = || top.point_to(name.as_ref()).map(drop);
-        if_there(remove(top, name.as_ref(), None, 0, &check)).map(drop).context(what)
+        if_there(remove(top, name.as_ref(), None, 0, &check))
+            .map(drop)
+            .context(what)
     }
 }

@@ -1,4 +1,5 @@
-//! Evens out how full the disks of each node are, so that a new disk gets a share of the existing data.
+//! Evens out how full the disks of each node are, so that a new disk gets a share of the existing
+//! data.
 //!
 //! During such a move a mirror has *siblings*: two copies on one node, which count as one.
 //!
@@ -28,54 +29,88 @@ impl Fills {
     }
 
     fn share(&self, disk: DiskId, blocks: u64) -> u128 {
-        u128::from(blocks) * FULL / u128::from(self.0.get(&disk).map_or(1, |(_, size)| *size).max(1))
+        u128::from(blocks) * FULL
+            / u128::from(self.0.get(&disk).map_or(1, |(_, size)| *size).max(1))
     }
 }
 
 impl Config {
     pub(in crate::config) fn fills(&self) -> Fills {
-        let mut fills: VecMap<DiskId, (u64, u64)> = self.disks.iter().map(|(id, disk)| (*id, (0, disk.blocks))).collect();
+        let mut fills: VecMap<DiskId, (u64, u64)> = self
+            .disks
+            .iter()
+            .map(|(id, disk)| (*id, (0, disk.blocks)))
+            .collect();
         for mirror in self.mirrors.values() {
             for copy in &mirror.members {
-                fills.entry(copy.disk).and_modify(|(used, _)| *used += u64::from(mirror.blocks));
+                fills
+                    .entry(copy.disk)
+                    .and_modify(|(used, _)| *used += u64::from(mirror.blocks));
             }
         }
         Fills(fills)
     }
 
-    /// Chooses a sibling for a copy of a pooled file system: the largest one that the two most uneven disks allow.
+    /// Chooses a sibling for a copy of a pooled file system: the largest one that the two most
+    /// uneven disks allow.
     pub(in crate::config) fn move_within_node(&self) -> Option<Wanted> {
         if !self.can_shrink() {
             return None;
         }
         let (fills, free) = (self.fills(), layout::free_space(self));
         let mut moves = Vec::new();
-        for (id, mirror) in self.mirrors.iter().filter(|(_, mirror)| self.limit_of(mirror.fs).is_some()) {
+        for (id, mirror) in self
+            .mirrors
+            .iter()
+            .filter(|(_, mirror)| self.limit_of(mirror.fs).is_some())
+        {
             let blocks = u64::from(mirror.blocks);
             for from in mirror.members.iter().map(|copy| copy.disk) {
                 let node = self.node_of(from);
-                for to in free.iter().filter(|piece| Some(piece.node) == node && piece.regions * REGION >= blocks) {
+                for to in free
+                    .iter()
+                    .filter(|piece| Some(piece.node) == node && piece.regions * REGION >= blocks)
+                {
                     let gap = fills.of(from).saturating_sub(fills.of(to.disk));
                     if gap >= GAP + fills.share(from, blocks) + fills.share(to.disk, blocks) {
-                        moves.push(((gap, blocks, Reverse(to.regions)), Wanted { mirror: *id, disk: to.disk, base: to.base }));
+                        moves.push((
+                            (gap, blocks, Reverse(to.regions)),
+                            Wanted {
+                                mirror: *id,
+                                disk: to.disk,
+                                base: to.base,
+                            },
+                        ));
                     }
                 }
             }
         }
-        moves.into_iter().max_by_key(|(worth, _)| *worth).map(|(_, wanted)| wanted)
+        moves
+            .into_iter()
+            .max_by_key(|(worth, _)| *worth)
+            .map(|(_, wanted)| wanted)
     }
 
-    /// If a mirror has siblings: the incomplete one, or else the unreachable one, or else the one on the fuller disk.
+    /// If a mirror has siblings: the incomplete one, or else the unreachable one, or else the one
+    /// on the fuller disk.
     pub(in crate::config) fn worse_sibling(&self, id: MirrorId) -> Option<&Member> {
         let mirror = self.mirrors.get(&id).filter(|_| self.can_shrink())?;
         let staying = || mirror.members.iter().filter(|copy| self.stays(copy.disk));
-        let is_sibling =
-            |copy: &&Member| staying().filter(|other| self.node_of(other.disk) == self.node_of(copy.disk)).count() > 1;
+        let is_sibling = |copy: &&Member| {
+            staying()
+                .filter(|other| self.node_of(other.disk) == self.node_of(copy.disk))
+                .count()
+                > 1
+        };
         let fills = self.fills();
         staying().filter(is_sibling).min_by_key(|copy| {
             // Both disks count the copy now. Half of it marks the point from which a move pays.
             let fill = fills.of(copy.disk) - fills.share(copy.disk, u64::from(mirror.blocks / 2));
-            (copy.state == MemberState::InSync, self.serves(copy.disk), Reverse(fill))
+            (
+                copy.state == MemberState::InSync,
+                self.serves(copy.disk),
+                Reverse(fill),
+            )
         })
     }
 }

@@ -23,19 +23,41 @@ impl Config {
     /// Chooses the place for another copy of a mirror, on the node with the most free space.
     pub(in crate::config) fn place(&self, id: MirrorId) -> Option<Wanted> {
         let mirror = self.mirrors.get(&id)?;
-        let taken: VecSet<NodeId> =
-            mirror.members.iter().filter(|m| self.stays(m.disk)).filter_map(|m| self.node_of(m.disk)).collect();
-        let is_left = |disk| self.disks.get(&disk).is_some_and(|d| d.waste.iter().any(|area| area.mirror == id));
+        let taken: VecSet<NodeId> = mirror
+            .members
+            .iter()
+            .filter(|m| self.stays(m.disk))
+            .filter_map(|m| self.node_of(m.disk))
+            .collect();
+        let is_left = |disk| {
+            self.disks
+                .get(&disk)
+                .is_some_and(|d| d.waste.iter().any(|area| area.mirror == id))
+        };
         let has_copy = |disk| mirror.members.iter().any(|m| m.disk == disk) || is_left(disk);
         let free = layout::free_space(self);
-        let free_space = |node: NodeId| free.iter().filter(|f| f.node == node).map(|f| f.regions).sum::<u64>();
-        let large = |f: &layout::Free| f.regions * u64::from(REGION_BLOCKS) >= u64::from(mirror.blocks);
-        let fits = free.iter().filter(|f| large(f) && !taken.contains(&f.node) && !has_copy(f.disk));
-        let best = fits.max_by_key(|f| (free_space(f.node), f.regions, std::cmp::Reverse(f.disk)))?;
-        Some(Wanted { mirror: id, disk: best.disk, base: best.base })
+        let free_space = |node: NodeId| {
+            free.iter()
+                .filter(|f| f.node == node)
+                .map(|f| f.regions)
+                .sum::<u64>()
+        };
+        let large =
+            |f: &layout::Free| f.regions * u64::from(REGION_BLOCKS) >= u64::from(mirror.blocks);
+        let fits = free
+            .iter()
+            .filter(|f| large(f) && !taken.contains(&f.node) && !has_copy(f.disk));
+        let best =
+            fits.max_by_key(|f| (free_space(f.node), f.regions, std::cmp::Reverse(f.disk)))?;
+        Some(Wanted {
+            mirror: id,
+            disk: best.disk,
+            base: best.base,
+        })
     }
 
-    /// Creates missing copies, as space permits. Returns whether it created any. If so, the caller must start `epoch`.
+    /// Creates missing copies, as space permits. Returns whether it created any. If so, the caller
+    /// must start `epoch`.
     pub(in crate::config) fn heal(&mut self, epoch: Epoch) -> bool {
         self.heal_in_order(self.lacking().collect(), epoch)
     }
@@ -43,7 +65,13 @@ impl Config {
     /// The mirrors that lack copies, those that lack the most first.
     pub(in crate::config) fn neediest_first(&self) -> Vec<MirrorId> {
         let mut order: Vec<MirrorId> = self.lacking().collect();
-        order.sort_by_key(|id| Reverse(self.mirrors.get(id).map(|mirror| (self.lacks(mirror), mirror.blocks))));
+        order.sort_by_key(|id| {
+            Reverse(
+                self.mirrors
+                    .get(id)
+                    .map(|mirror| (self.lacks(mirror), mirror.blocks)),
+            )
+        });
         order
     }
 
@@ -71,19 +99,34 @@ impl Config {
     }
 
     /// The copies on the selected disks.
-    pub(in crate::config) fn copies_on(&self, on: impl Fn(DiskId) -> bool) -> Vec<(MirrorId, DiskId)> {
-        let all = self.mirrors.iter().flat_map(|(id, m)| m.members.iter().map(move |m| (*id, m.disk)));
+    pub(in crate::config) fn copies_on(
+        &self,
+        on: impl Fn(DiskId) -> bool,
+    ) -> Vec<(MirrorId, DiskId)> {
+        let all = self
+            .mirrors
+            .iter()
+            .flat_map(|(id, m)| m.members.iter().map(move |m| (*id, m.disk)));
         all.filter(|(_, disk)| on(*disk)).collect()
     }
 
-    /// Creates copies elsewhere for all copies on leaving disks, or cancels that. Changes nothing if there is no space.
-    pub(in crate::config) fn move_off(&mut self, on: &VecSet<DiskId>, leave: bool) -> Result<(), String> {
+    /// Creates copies elsewhere for all copies on leaving disks, or cancels that. Changes nothing
+    /// if there is no space.
+    pub(in crate::config) fn move_off(
+        &mut self,
+        on: &VecSet<DiskId>,
+        leave: bool,
+    ) -> Result<(), String> {
         let before = self.clone();
         let next = self.epoch.next();
         if leave {
-            let is_out = |disk: DiskId| on.contains(&disk) && self.disks.get(&disk).is_some_and(|d| d.is_out());
+            let is_out = |disk: DiskId| {
+                on.contains(&disk) && self.disks.get(&disk).is_some_and(|d| d.is_out())
+            };
             if let Some((_, fs)) = self.only_on(is_out).first() {
-                return Err(format!("a disk that is out has the only current copy of a part of file system {fs}"));
+                return Err(format!(
+                    "a disk that is out has the only current copy of a part of file system {fs}"
+                ));
             }
             self.heal(next);
             let works = |disk: DiskId| before.disks.get(&disk).is_some_and(|d| !d.is_out());
@@ -94,10 +137,15 @@ impl Config {
                 .filter(|(m, disk)| lacking.contains(m) && works(*disk))
                 .collect();
             if !stuck.is_empty() && !self.is_planned() {
-                let blocks: u64 = stuck.iter().filter_map(|(m, _)| self.mirrors.get(m)).map(|m| u64::from(m.blocks)).sum();
+                let blocks: u64 = stuck
+                    .iter()
+                    .filter_map(|(m, _)| self.mirrors.get(m))
+                    .map(|m| u64::from(m.blocks))
+                    .sum();
                 *self = before;
                 return Err(format!(
-                    "there is no room for {} MiB of its copies on nodes that do not have them already; add a node, or a disk to such a node, or run 'pulsar fs trim'{}",
+                    "there is no room for {} MiB of its copies on nodes that do not have them \
+                     already; add a node, or a disk to such a node, or run 'pulsar fs trim'{}",
                     blocks / 256,
                     self.zeroing_advice()
                 ));
@@ -112,8 +160,8 @@ impl Config {
         Ok(())
     }
 
-    /// Drops surplus copies: those beyond the required number, and duplicates on the same node. They are left over when a disk's
-    /// removal is cancelled.
+    /// Drops surplus copies: those beyond the required number, and duplicates on the same node.
+    /// They are left over when a disk's removal is cancelled.
     pub(in crate::config) fn drop_surplus(&mut self) {
         if self.is_planned() {
             return;
@@ -121,13 +169,21 @@ impl Config {
         let mut left = Vec::new();
         let ids: Vec<MirrorId> = self.mirrors.keys().copied().collect();
         for id in ids {
-            let Some(mirror) = self.mirrors.get(&id) else { continue };
+            let Some(mirror) = self.mirrors.get(&id) else {
+                continue;
+            };
             let wanted = self.wanted(mirror);
-            let mut staying: Vec<&Member> = mirror.members.iter().filter(|m| self.stays(m.disk)).collect();
+            let mut staying: Vec<&Member> = mirror
+                .members
+                .iter()
+                .filter(|m| self.stays(m.disk))
+                .collect();
             // Sort the most complete copies first. Among equals, the older member stays first.
             staying.sort_by_key(|m| match m.state {
                 MemberState::InSync => (0, Reverse(self.epoch)),
-                MemberState::Stale { since } | MemberState::Syncing { since } => (1, Reverse(since)),
+                MemberState::Stale { since } | MemberState::Syncing { since } => {
+                    (1, Reverse(since))
+                }
             });
             let (mut nodes, mut surplus) = (VecSet::new(), VecSet::new());
             for member in staying {
@@ -135,35 +191,73 @@ impl Config {
                     surplus.insert(member.disk);
                 }
             }
-            let Some(mirror) = self.mirrors.get_mut(&id) else { continue };
+            let Some(mirror) = self.mirrors.get_mut(&id) else {
+                continue;
+            };
             let blocks = mirror.blocks;
             let goes = mirror.members.iter().filter(|m| surplus.contains(&m.disk));
-            left.extend(goes.map(|m| (m.disk, Waste { mirror: id, base: m.base, blocks })));
+            left.extend(goes.map(|m| {
+                (
+                    m.disk,
+                    Waste {
+                        mirror: id,
+                        base: m.base,
+                        blocks,
+                    },
+                )
+            }));
             mirror.members.retain(|m| !surplus.contains(&m.disk));
         }
         self.note_waste(left);
     }
 
-    /// Removes copies from leaving disks where the mirror has enough others. A leaving disk that is then empty leaves the
-    /// cluster.
+    /// Removes copies from leaving disks where the mirror has enough others. A leaving disk that is
+    /// then empty leaves the cluster.
     pub(in crate::config) fn shed(&mut self) {
         if self.is_planned() {
             return self.retire_empty();
         }
-        let staying: VecSet<DiskId> = self.disks.keys().copied().filter(|disk| self.stays(*disk)).collect();
-        let out: VecSet<DiskId> = self.disks.iter().filter(|(_, d)| d.is_out()).map(|(id, _)| *id).collect();
-        let wanted: VecMap<FsId, usize> = self.filesystems.iter().map(|(id, fs)| (*id, usize::from(fs.copies))).collect();
+        let staying: VecSet<DiskId> = self
+            .disks
+            .keys()
+            .copied()
+            .filter(|disk| self.stays(*disk))
+            .collect();
+        let out: VecSet<DiskId> = self
+            .disks
+            .iter()
+            .filter(|(_, d)| d.is_out())
+            .map(|(id, _)| *id)
+            .collect();
+        let wanted: VecMap<FsId, usize> = self
+            .filesystems
+            .iter()
+            .map(|(id, fs)| (*id, usize::from(fs.copies)))
+            .collect();
         let is_good = |m: &Member| m.state == MemberState::InSync && staying.contains(&m.disk);
-        let good: Vec<usize> = self.mirrors.values().map(|mirror| self.count_copies(mirror, is_good)).collect();
+        let good: Vec<usize> = self
+            .mirrors
+            .values()
+            .map(|mirror| self.count_copies(mirror, is_good))
+            .collect();
         let mut left: Vec<(DiskId, Waste)> = Vec::new();
         for ((id, mirror), good) in self.mirrors.iter_mut().zip(good) {
             let wanted = wanted.get(&mirror.fs).copied().unwrap_or(0);
             // A copy on a disk that is out of service is useless if a current copy stays.
-            let goes = |m: &Member| !staying.contains(&m.disk) && (good >= wanted || good > 0 && out.contains(&m.disk));
+            let goes = |m: &Member| {
+                !staying.contains(&m.disk) && (good >= wanted || good > 0 && out.contains(&m.disk))
+            };
             let blocks = mirror.blocks;
             mirror.members.retain(|m| {
                 if goes(m) {
-                    left.push((m.disk, Waste { mirror: *id, base: m.base, blocks }));
+                    left.push((
+                        m.disk,
+                        Waste {
+                            mirror: *id,
+                            base: m.base,
+                            blocks,
+                        },
+                    ));
                 }
                 !goes(m)
             });

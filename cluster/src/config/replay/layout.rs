@@ -1,8 +1,8 @@
-//! Places the mirrors of a new file system. It cuts the free space of disks into equal slots, and combines slots of different
-//! nodes into mirrors.
+//! Places the mirrors of a new file system. It cuts the free space of disks into equal slots, and
+//! combines slots of different nodes into mirrors.
 //!
-//! Invariants: the layout is deterministic. The areas of a mirror are on disks of different nodes, all of which are up. Areas
-//! never overlap.
+//! Invariants: the layout is deterministic. The areas of a mirror are on disks of different nodes,
+//! all of which are up. Areas never overlap.
 //!
 //! Excludes: moving existing copies (`heal`).
 
@@ -10,8 +10,8 @@ use crate::config::Config;
 use crate::ids::{DiskId, NodeId, REGION_BLOCKS};
 use crate::{VecMap, VecSet};
 
-/// The maximum number of slots per disk, where that is possible. Enough to spread the load of a lost node over all others,
-/// and few enough to keep the configuration small.
+/// The maximum number of slots per disk, where that is possible. Enough to spread the load of a
+/// lost node over all others, and few enough to keep the configuration small.
 const SLOTS_PER_DISK: u64 = 8;
 /// The limit for disks that are much larger than the smallest one.
 const SLOTS_PER_DISK_MAX: u64 = 64;
@@ -37,7 +37,11 @@ pub(crate) struct Free {
 }
 
 /// Lays out a file system. The error says why that is impossible.
-pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<Vec<Planned>, String> {
+pub(crate) fn plan(
+    config: &Config,
+    copies: u8,
+    blocks: Option<u64>,
+) -> Result<Vec<Planned>, String> {
     let copies = usize::from(copies);
     if copies == 0 {
         return Err("a file system needs at least one copy of every block".into());
@@ -46,7 +50,8 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
     let with_disks: VecSet<NodeId> = all.iter().map(|f| f.node).collect();
     if with_disks.len() < copies {
         return Err(format!(
-            "{copies} copies need working disks on {copies} nodes that are up, there are {}: add disks with `pulsar disk add`",
+            "{copies} copies need working disks on {copies} nodes that are up, there are {}: add \
+             disks with `pulsar disk add`",
             with_disks.len()
         ));
     }
@@ -87,7 +92,13 @@ pub(crate) fn plan(config: &Config, copies: u8, blocks: Option<u64>) -> Result<V
         base[at] += u64::from(slot_blocks);
         area
     };
-    Ok(mirrors.into_iter().map(|on| Planned { blocks: slot_blocks, areas: on.into_iter().map(&mut place).collect() }).collect())
+    Ok(mirrors
+        .into_iter()
+        .map(|on| Planned {
+            blocks: slot_blocks,
+            areas: on.into_iter().map(&mut place).collect(),
+        })
+        .collect())
 }
 
 /// The free extents of each usable disk. The last extent of a disk is listed even if it is empty.
@@ -100,20 +111,32 @@ pub(crate) fn free_space_on(config: &Config, on: impl Fn(DiskId) -> bool) -> Vec
     let mut taken: VecMap<DiskId, Vec<(u64, u64)>> = VecMap::new();
     for mirror in config.mirrors.values() {
         for member in &mirror.members {
-            taken.entry(member.disk).or_default().push((member.base, member.base + u64::from(mirror.blocks)));
+            taken
+                .entry(member.disk)
+                .or_default()
+                .push((member.base, member.base + u64::from(mirror.blocks)));
         }
     }
     let mut free = Vec::new();
     for (id, disk) in config.disks.iter().filter(|(id, _)| on(**id)) {
         let mut areas = taken.remove(id).unwrap_or_default();
-        areas.extend(disk.waste.iter().map(|w| (w.base, w.base + u64::from(w.blocks))));
+        areas.extend(
+            disk.waste
+                .iter()
+                .map(|w| (w.base, w.base + u64::from(w.blocks))),
+        );
         areas.sort_unstable();
         areas.push((disk.blocks, disk.blocks));
         let (mut base, last) = (0, areas.len() - 1);
         for (at, (start, end)) in areas.into_iter().enumerate() {
             let regions = start.saturating_sub(base) / u64::from(REGION_BLOCKS);
             if regions > 0 || at == last {
-                free.push(Free { disk: *id, node: disk.node, base, regions });
+                free.push(Free {
+                    disk: *id,
+                    node: disk.node,
+                    base,
+                    regions,
+                });
             }
             base = base.max(end);
         }
@@ -126,7 +149,10 @@ fn candidates(free: &[Free], copies: usize, wanted: Option<u64>) -> Vec<u64> {
     let largest = free.iter().map(|f| f.regions).max().unwrap_or(0);
     let smallest = free.iter().map(|f| f.regions).min().unwrap_or(0);
     // A file system that does not need all the space uses an equal share of every disk.
-    let share = wanted.map_or(u64::MAX, |w| w.saturating_mul(copies as u64).div_ceil(free.len().max(1) as u64));
+    let share = wanted.map_or(u64::MAX, |w| {
+        w.saturating_mul(copies as u64)
+            .div_ceil(free.len().max(1) as u64)
+    });
     let mut sizes = Vec::new();
     for reference in [largest.min(share), smallest.min(share)] {
         for slots in (1..=SLOTS_PER_DISK).rev() {
@@ -139,8 +165,9 @@ fn candidates(free: &[Free], copies: usize, wanted: Option<u64>) -> Vec<u64> {
     sizes
 }
 
-/// Combines slots of different nodes. Takes them from the nodes with the most slots left, which leaves the fewest unused. Among
-/// equals, it prefers nodes that share the fewest mirrors. Returns indices into `free`.
+/// Combines slots of different nodes. Takes them from the nodes with the most slots left, which
+/// leaves the fewest unused. Among equals, it prefers nodes that share the fewest mirrors. Returns
+/// indices into `free`.
 fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> {
     let mut left: Vec<u64> = free.iter().map(|f| f.regions / slot).collect();
     let mut together: VecMap<(NodeId, NodeId), u64> = VecMap::new();
@@ -149,15 +176,30 @@ fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> 
     while (mirrors.len() as u64) < limit {
         // Count by node first: a node with many small disks must not crowd out the others.
         let mut of_node: VecMap<NodeId, u64> = VecMap::new();
-        free.iter().zip(&left).for_each(|(f, slots)| *of_node.entry(f.node).or_default() += slots);
+        free.iter()
+            .zip(&left)
+            .for_each(|(f, slots)| *of_node.entry(f.node).or_default() += slots);
         let mut chosen: Vec<usize> = Vec::new();
         while chosen.len() < copies {
             let next = (0..free.len())
                 .filter(|&at| left[at] > 0 && chosen.iter().all(|&c| free[c].node != free[at].node))
                 .min_by_key(|&at| {
                     let node = free[at].node;
-                    let pairs: u64 = chosen.iter().map(|&c| together.get(&pair(free[c].node, node)).copied().unwrap_or(0)).sum();
-                    (std::cmp::Reverse(of_node[&node]), pairs, std::cmp::Reverse(left[at]), at)
+                    let pairs: u64 = chosen
+                        .iter()
+                        .map(|&c| {
+                            together
+                                .get(&pair(free[c].node, node))
+                                .copied()
+                                .unwrap_or(0)
+                        })
+                        .sum();
+                    (
+                        std::cmp::Reverse(of_node[&node]),
+                        pairs,
+                        std::cmp::Reverse(left[at]),
+                        at,
+                    )
                 });
             match next {
                 Some(at) => chosen.push(at),
@@ -167,11 +209,18 @@ fn join(free: &[Free], copies: usize, slot: u64, limit: u64) -> Vec<Vec<usize>> 
         for (i, &a) in chosen.iter().enumerate() {
             left[a] -= 1;
             for &b in &chosen[i + 1..] {
-                *together.entry(pair(free[a].node, free[b].node)).or_default() += 1;
+                *together
+                    .entry(pair(free[a].node, free[b].node))
+                    .or_default() += 1;
             }
         }
         // Resync reads from a mirror's first copy, so spread the first copies over the nodes.
-        chosen.sort_by_key(|&at| (first.get(&free[at].node).copied().unwrap_or(0), free[at].node));
+        chosen.sort_by_key(|&at| {
+            (
+                first.get(&free[at].node).copied().unwrap_or(0),
+                free[at].node,
+            )
+        });
         *first.entry(free[chosen[0]].node).or_default() += 1;
         mirrors.push(chosen);
     }

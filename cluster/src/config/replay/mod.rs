@@ -1,7 +1,8 @@
-//! The planners of older programs, which ran inside the log. A cluster below [`Level::PLANNER`] still uses them, and every node
-//! needs them to replay an old log.
+//! The planners of older programs, which ran inside the log. A cluster below [`Level::PLANNER`]
+//! still uses them, and every node needs them to replay an old log.
 //!
-//! Invariant: the effect of these functions never changes. New policy belongs into [`crate::planner`].
+//! Invariant: the effect of these functions never changes. New policy belongs into
+//! [`crate::planner`].
 //!
 //! [`Level::PLANNER`]: super::Level::PLANNER
 

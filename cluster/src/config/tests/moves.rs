@@ -5,18 +5,38 @@ use super::*;
 /// Reports every copy that is `Syncing` as in sync.
 fn sync_all(config: &mut Config) {
     let syncing = |m: &&Member| matches!(m.state, Syncing { .. });
-    let copies = config.mirrors.iter().flat_map(|(id, m)| m.members.iter().filter(syncing).map(|m| (*id, m.disk))).collect();
-    ok(config, Command::MembersSynced { copies, epoch: config.epoch });
+    let copies = config
+        .mirrors
+        .iter()
+        .flat_map(|(id, m)| m.members.iter().filter(syncing).map(|m| (*id, m.disk)))
+        .collect();
+    ok(
+        config,
+        Command::MembersSynced {
+            copies,
+            epoch: config.epoch,
+        },
+    );
     settle(config);
 }
 
 fn clear_all(config: &mut Config) {
-    let areas: Vec<(DiskId, Waste)> = config.disks.iter().flat_map(|(id, d)| d.waste.iter().map(|w| (*id, *w))).collect();
-    areas.into_iter().for_each(|(disk, area)| ok(config, Command::AreaCleared { disk, area }));
+    let areas: Vec<(DiskId, Waste)> = config
+        .disks
+        .iter()
+        .flat_map(|(id, d)| d.waste.iter().map(|w| (*id, *w)))
+        .collect();
+    areas
+        .into_iter()
+        .for_each(|(disk, area)| ok(config, Command::AreaCleared { disk, area }));
 }
 
 fn disk(config: &mut Config, node: u32, uuid: u8, regions: u32) -> DiskId {
-    match config.apply(&Command::DiskAdd { node: NodeId(node), uuid: [uuid; 16], blocks: u64::from(regions * REGION) }) {
+    match config.apply(&Command::DiskAdd {
+        node: NodeId(node),
+        uuid: [uuid; 16],
+        blocks: u64::from(regions * REGION),
+    }) {
         Applied::Disk(id) => id,
         other => panic!("{other:?}"),
     }
@@ -25,14 +45,20 @@ fn disk(config: &mut Config, node: u32, uuid: u8, regions: u32) -> DiskId {
 /// Whether every mirror has two copies, all in sync and none on this node.
 fn is_whole_without(config: &Config, node: u32) -> bool {
     let is_good = |m: &Member| m.state == InSync && config.node_of(m.disk) != Some(NodeId(node));
-    config.mirrors.values().all(|m| m.members.len() == 2 && m.members.iter().all(is_good))
+    config
+        .mirrors
+        .values()
+        .all(|m| m.members.len() == 2 && m.members.iter().all(is_good))
 }
 
 #[test]
 fn lost_node_is_replaced_by_others() {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
-    let remove = Command::NodeRemove { node: NodeId(3), accept_loss: false };
+    let remove = Command::NodeRemove {
+        node: NodeId(3),
+        accept_loss: false,
+    };
     assert!(refused(&mut config, remove.clone()).contains("is up"));
     down(&mut config, &[(3, 1)]);
     ok(&mut config, remove);
@@ -41,11 +67,21 @@ fn lost_node_is_replaced_by_others() {
     sync_all(&mut config);
     assert!(is_whole_without(&config, 3));
     // The node's name and address are free, but its id is not.
-    let joined = config.apply(&Command::NodeJoin { name: "n3".into(), addr: "10.0.0.3:7000".into() });
+    let joined = config.apply(&Command::NodeJoin {
+        name: "n3".into(),
+        addr: "10.0.0.3:7000".into(),
+    });
     assert_eq!(joined, Applied::Node(NodeId(4)));
     up(&mut config, 4, 1);
-    let back = Command::DiskAdd { node: NodeId(4), uuid: [3; 16], blocks: u64::from(20 * REGION) };
-    assert!(refused(&mut config, back).contains("erase"), "a removed disk must not pass for a new one");
+    let back = Command::DiskAdd {
+        node: NodeId(4),
+        uuid: [3; 16],
+        blocks: u64::from(20 * REGION),
+    };
+    assert!(
+        refused(&mut config, back).contains("erase"),
+        "a removed disk must not pass for a new one"
+    );
 }
 
 #[test]
@@ -54,14 +90,29 @@ fn a_new_node_replaces_a_lost_one() {
     create(&mut config, "fs", 2, None);
     let mirrors = config.mirrors.len();
     down(&mut config, &[(2, 1)]);
-    ok(&mut config, Command::NodeRemove { node: NodeId(2), accept_loss: false });
+    ok(
+        &mut config,
+        Command::NodeRemove {
+            node: NodeId(2),
+            accept_loss: false,
+        },
+    );
     assert!(config.lacking().count() == mirrors && !config.can_heal());
-    assert_eq!(config.apply(&Command::NodeJoin { name: "n2".into(), addr: "10.0.0.2:7000".into() }), Applied::Node(NodeId(3)));
+    assert_eq!(
+        config.apply(&Command::NodeJoin {
+            name: "n2".into(),
+            addr: "10.0.0.2:7000".into()
+        }),
+        Applied::Node(NodeId(3))
+    );
     up(&mut config, 3, 1);
     disk(&mut config, 3, 33, 8);
     assert!(config.can_heal());
     ok(&mut config, Command::Heal);
-    assert_eq!(states(&config, 1), [(1, InSync), (3, Syncing { since: Epoch(0) })]);
+    assert_eq!(
+        states(&config, 1),
+        [(1, InSync), (3, Syncing { since: Epoch(0) })]
+    );
     sync_all(&mut config);
     assert!(is_whole_without(&config, 2) && !config.can_heal());
 }
@@ -73,10 +124,19 @@ fn two_new_nodes_replace_two_lost_ones() {
         create(&mut config, "fs", 3, None);
         down(&mut config, &[(1, 1), (4, 1)]);
         for node in [1, 4] {
-            ok(&mut config, Command::NodeRemove { node: NodeId(node), accept_loss: false });
+            ok(
+                &mut config,
+                Command::NodeRemove {
+                    node: NodeId(node),
+                    accept_loss: false,
+                },
+            );
         }
         for node in [6, 7] {
-            config.apply(&Command::NodeJoin { name: format!("n{node}"), addr: format!("10.0.0.{node}:7000") });
+            config.apply(&Command::NodeJoin {
+                name: format!("n{node}"),
+                addr: format!("10.0.0.{node}:7000"),
+            });
             up(&mut config, node, 1);
             disk(&mut config, node, node as u8, regions);
             ok(&mut config, Command::HealNeediestFirst);
@@ -93,11 +153,24 @@ fn removing_only_copies_needs_consent() {
     down(&mut config, &[(2, 1)]);
     up(&mut config, 3, 2);
     // Node 2 has the latest writes to the mirrors that it shares with node 3.
-    let remove = |accept_loss| Command::NodeRemove { node: NodeId(2), accept_loss };
-    assert!(refused(&mut config, remove(false)).contains("only current copy of a part of file system fs"));
+    let remove = |accept_loss| Command::NodeRemove {
+        node: NodeId(2),
+        accept_loss,
+    };
+    assert!(
+        refused(&mut config, remove(false))
+            .contains("only current copy of a part of file system fs")
+    );
     ok(&mut config, remove(true));
-    let shared = config.mirrors.values().filter(|m| m.members.iter().any(|m| m.disk == DiskId(3)));
-    assert!(shared.flat_map(|m| &m.members).any(|m| m.disk == DiskId(3) && m.state == InSync));
+    let shared = config
+        .mirrors
+        .values()
+        .filter(|m| m.members.iter().any(|m| m.disk == DiskId(3)));
+    assert!(
+        shared
+            .flat_map(|m| &m.members)
+            .any(|m| m.disk == DiskId(3) && m.state == InSync)
+    );
 }
 
 #[test]
@@ -106,7 +179,10 @@ fn deleting_a_file_system_unblocks_removal() {
     create(&mut config, "data", 2, Some(6 * u64::from(REGION)));
     let scratch = create(&mut config, "scratch", 1, Some(6 * u64::from(REGION)));
     down(&mut config, &[(3, 1)]);
-    let remove = Command::NodeRemove { node: NodeId(3), accept_loss: true };
+    let remove = Command::NodeRemove {
+        node: NodeId(3),
+        accept_loss: true,
+    };
     assert!(refused(&mut config, remove.clone()).contains("pulsar fs delete scratch"));
     ok(&mut config, Command::FsDelete { fs: scratch });
     ok(&mut config, remove);
@@ -118,33 +194,78 @@ fn deleting_a_file_system_unblocks_removal() {
 fn node_moves_its_copies_before_it_leaves() {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
-    ok(&mut config, Command::NodeLeave { node: NodeId(1), leave: true });
-    assert!(config.mirrors.values().all(|m| m.members.iter().filter(|m| m.state == InSync).count() == 2), "no copy is dropped");
+    ok(
+        &mut config,
+        Command::NodeLeave {
+            node: NodeId(1),
+            leave: true,
+        },
+    );
+    assert!(
+        config
+            .mirrors
+            .values()
+            .all(|m| m.members.iter().filter(|m| m.state == InSync).count() == 2),
+        "no copy is dropped"
+    );
     assert!(config.mirrors.values().any(|m| m.members.len() == 3));
     sync_all(&mut config);
     assert!(is_whole_without(&config, 1));
     down(&mut config, &[(1, 1)]);
-    ok(&mut config, Command::SetVoter { node: NodeId(2), voter: true });
-    ok(&mut config, Command::NodeRemove { node: NodeId(1), accept_loss: false });
+    ok(
+        &mut config,
+        Command::SetVoter {
+            node: NodeId(2),
+            voter: true,
+        },
+    );
+    ok(
+        &mut config,
+        Command::NodeRemove {
+            node: NodeId(1),
+            accept_loss: false,
+        },
+    );
 }
 
 #[test]
 fn move_without_space_is_refused() {
     let mut config = cluster(2, 8);
     create(&mut config, "fs", 2, None);
-    let leave = |leave| Command::DiskLeave { disk: DiskId(2), leave };
+    let leave = |leave| Command::DiskLeave {
+        disk: DiskId(2),
+        leave,
+    };
     assert!(refused(&mut config, leave(true)).contains("no room for 512 MiB"));
-    assert!(refused(&mut config, Command::NodeLeave { node: NodeId(2), leave: true }).contains("n2 cannot leave"));
+    assert!(
+        refused(
+            &mut config,
+            Command::NodeLeave {
+                node: NodeId(2),
+                leave: true
+            }
+        )
+        .contains("n2 cannot leave")
+    );
     // The copies can move to another disk of the same node.
     let other = disk(&mut config, 2, 22, 9);
     ok(&mut config, leave(true));
     let before = config.clone();
     ok(&mut config, leave(false));
-    assert!(config.mirrors.values().all(|m| m.members.iter().all(|m| m.disk != other)), "the move was cancelled");
+    assert!(
+        config
+            .mirrors
+            .values()
+            .all(|m| m.members.iter().all(|m| m.disk != other)),
+        "the move was cancelled"
+    );
     assert!(!config.disks[&other].waste.is_empty());
     config = before;
     sync_all(&mut config);
-    assert!(!config.disks.contains_key(&DiskId(2)) && config.mirrors.values().all(|m| m.members.len() == 2));
+    assert!(
+        !config.disks.contains_key(&DiskId(2))
+            && config.mirrors.values().all(|m| m.members.len() == 2)
+    );
 }
 
 #[test]
@@ -152,12 +273,20 @@ fn zeroed_space_is_reused() {
     let mut config = cluster(2, 8);
     let all = create(&mut config, "all", 2, None);
     ok(&mut config, Command::FsDelete { fs: all });
-    let again = Command::FsCreate { name: "all".into(), uuid: [1; 16], copies: 2, blocks: None };
+    let again = Command::FsCreate {
+        name: "all".into(),
+        uuid: [1; 16],
+        copies: 2,
+        blocks: None,
+    };
     assert!(refused(&mut config, again.clone()).contains("too little"));
     clear_all(&mut config);
     assert!(matches!(config.apply(&again), Applied::Fs(_)));
     config.check_invariants();
-    assert_eq!(config.mirrors.values().map(|m| m.blocks).sum::<u32>(), 8 * REGION);
+    assert_eq!(
+        config.mirrors.values().map(|m| m.blocks).sum::<u32>(),
+        8 * REGION
+    );
 }
 
 #[test]
@@ -165,8 +294,17 @@ fn failed_disk_without_copies_can_leave() {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
     ok(&mut config, Command::DiskFault { disk: DiskId(2) });
-    ok(&mut config, Command::DiskLeave { disk: DiskId(2), leave: true });
-    assert!(!config.disks.contains_key(&DiskId(2)), "the disk's copies are obsolete");
+    ok(
+        &mut config,
+        Command::DiskLeave {
+            disk: DiskId(2),
+            leave: true,
+        },
+    );
+    assert!(
+        !config.disks.contains_key(&DiskId(2)),
+        "the disk's copies are obsolete"
+    );
     sync_all(&mut config);
     assert!(is_whole_without(&config, 2));
 }
@@ -175,7 +313,10 @@ fn failed_disk_without_copies_can_leave() {
 fn healthy_disks_of_lost_nodes_are_adopted() {
     let mut config = cluster(3, 20);
     create(&mut config, "fs", 2, Some(6 * u64::from(REGION)));
-    let adopt = Command::DiskAdopt { disk: DiskId(2), node: NodeId(1) };
+    let adopt = Command::DiskAdopt {
+        disk: DiskId(2),
+        node: NodeId(1),
+    };
     assert!(refused(&mut config, adopt.clone()).contains("in use on n2"));
     // Node 2 has the newest copies when it is lost for good.
     down(&mut config, &[(1, 1)]);
@@ -184,21 +325,41 @@ fn healthy_disks_of_lost_nodes_are_adopted() {
     ok(&mut config, adopt);
     assert_eq!(config.node_of(DiskId(2)), Some(NodeId(1)));
     assert!(
-        config.mirrors.values().all(|m| m.members.iter().any(|m| m.state == InSync && config.serves(m.disk))),
+        config.mirrors.values().all(|m| m
+            .members
+            .iter()
+            .any(|m| m.state == InSync && config.serves(m.disk))),
         "no data is lost"
     );
-    ok(&mut config, Command::NodeRemove { node: NodeId(2), accept_loss: false });
+    ok(
+        &mut config,
+        Command::NodeRemove {
+            node: NodeId(2),
+            accept_loss: false,
+        },
+    );
     sync_all(&mut config);
     clear_all(&mut config);
     ok(&mut config, Command::Heal);
     sync_all(&mut config);
-    assert!(config.mirrors.values().all(|m| m.members.len() == 2 && m.members.iter().all(|m| m.state == InSync)));
+    assert!(
+        config
+            .mirrors
+            .values()
+            .all(|m| m.members.len() == 2 && m.members.iter().all(|m| m.state == InSync))
+    );
 }
 
 #[test]
 fn stored_versions_are_read() {
     let mut config = cluster(3, 8);
-    ok(&mut config, Command::TokenAdd { hash: [5; 32], expires_unix: 99 });
+    ok(
+        &mut config,
+        Command::TokenAdd {
+            hash: [5; 32],
+            expires_unix: 99,
+        },
+    );
     let read = postcard::from_bytes::<stored::Config2>(&stored::encode_2(&config)).unwrap();
     assert_eq!(Config::from(read), config);
 }
@@ -210,9 +371,21 @@ fn suspect_space_is_zeroed_before_reuse() {
     let epoch = config.epoch;
     for _ in 0..2 {
         ok(&mut config, Command::ClearFreeSpace { disk: DiskId(1) });
-        assert_eq!(config.epoch, epoch.next(), "a duplicate command changes nothing");
+        assert_eq!(
+            config.epoch,
+            epoch.next(),
+            "a duplicate command changes nothing"
+        );
     }
-    let why = refused(&mut config, Command::FsCreate { name: "more".into(), uuid: [5; 16], copies: 2, blocks: None });
+    let why = refused(
+        &mut config,
+        Command::FsCreate {
+            name: "more".into(),
+            uuid: [5; 16],
+            copies: 2,
+            blocks: None,
+        },
+    );
     assert!(why.contains("still zeroing 448 MiB"), "{why}");
     clear_all(&mut config);
     create(&mut config, "more", 2, Some(7 * u64::from(REGION)));

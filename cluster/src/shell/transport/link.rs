@@ -1,12 +1,15 @@
-//! The sending half of the transport. Each pair of peer and channel has a link: a bounded queue, and a task that writes it to
-//! a stream. This node also has links to itself, without streams.
+//! The sending half of the transport. Each pair of peer and channel has a link: a bounded queue,
+//! and a task that writes it to a stream. This node also has links to itself, without streams.
 //!
-//! The links to one peer share a connection. `Membership` has its own, because heartbeats must never wait behind bulk data.
+//! The links to one peer share a connection. `Membership` has its own, because heartbeats must
+//! never wait behind bulk data.
 //!
 //! Invariants:
-//! - If a message cannot be sent, the session ends, its queue is emptied, and the channel's receiver is notified.
-//! - Then a new session starts on a new stream as soon as the peer can be reached, even without a new message. The peer may
-//!   be waiting for a lost message, and may not know of any session whose end would notify it.
+//! - If a message cannot be sent, the session ends, its queue is emptied, and the channel's
+//!   receiver is notified.
+//! - Then a new session starts on a new stream as soon as the peer can be reached, even without a
+//!   new message. The peer may be waiting for a lost message, and may not know of any session whose
+//!   end would notify it.
 
 use super::bulk::Bulk;
 use super::frame::{Hello, encode};
@@ -22,7 +25,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The maximum number of bytes that can wait in one link. The window of the mirror layer keeps bulk data far below it.
+/// The maximum number of bytes that can wait in one link. The window of the mirror layer keeps bulk
+/// data far below it.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of messages that can wait in one link.
 const QUEUE_MESSAGES_MAX: usize = 65_536;
@@ -30,7 +34,8 @@ const QUEUE_MESSAGES_MAX: usize = 65_536;
 const BATCH_BYTES: usize = 1 << 20;
 /// A network counts as slow once a batch has taken this long.
 const BATCH_SLOW: Duration = Duration::from_millis(100);
-/// The pause before a session that starts only to report a loss. It grows while there are no messages to send.
+/// The pause before a session that starts only to report a loss. It grows while there are no
+/// messages to send.
 const TELL_AFTER: Duration = Duration::from_millis(200);
 const TELL_AFTER_MAX: Duration = Duration::from_secs(1);
 
@@ -89,7 +94,9 @@ impl Link {
         let mut bytes = 0;
         let mut q = self.queue.lock();
         while bytes < BATCH_BYTES {
-            let Some((m, receipt)) = q.messages.pop_front() else { break };
+            let Some((m, receipt)) = q.messages.pop_front() else {
+                break;
+            };
             bytes += m.len();
             q.bytes -= m.len();
             chunks.extend(encode(channel, m)?);
@@ -100,8 +107,8 @@ impl Link {
 }
 
 impl Link {
-    /// Waits for messages of this node to itself, and returns all of them. Returns `None` if there were too many and they are
-    /// lost.
+    /// Waits for messages of this node to itself, and returns all of them. Returns `None` if there
+    /// were too many and they are lost.
     async fn next(&self) -> Option<VecDeque<(Message, Receipt)>> {
         loop {
             if self.overflowed.load(Ordering::Acquire) {
@@ -118,30 +125,48 @@ impl Link {
 }
 
 /// Delivers the messages that this node sends to itself.
-pub(super) async fn deliver_locally(shared: Weak<Shared>, channel: Channel, link: std::sync::Arc<Link>) {
+pub(super) async fn deliver_locally(
+    shared: Weak<Shared>,
+    channel: Channel,
+    link: std::sync::Arc<Link>,
+) {
     loop {
         let messages = link.next().await;
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
         let Some(messages) = messages else {
             tracing::warn!(
                 ?channel,
-                "too many messages from this node to itself are waiting; they are dropped, as when a session ends"
+                "too many messages from this node to itself are waiting; they are dropped, as \
+                 when a session ends"
             );
             shared.session_ended(shared.me, channel);
             continue;
         };
-        let from = Peer { node: shared.me, incarnation: *shared.incarnation.borrow(), session: 0 };
+        let from = Peer {
+            node: shared.me,
+            incarnation: *shared.incarnation.borrow(),
+            session: 0,
+        };
         let mut receivers = shared.receivers.subscribe();
         drop(shared);
         for (message, _receipt) in messages {
-            let Some(receiver) = started(&mut receivers, channel).await else { return };
+            let Some(receiver) = started(&mut receivers, channel).await else {
+                return;
+            };
             receiver.receive(from, message);
         }
     }
 }
 
 /// Writes a link to streams until the transport is gone or the peer was removed.
-pub(super) async fn run(shared: Weak<Shared>, node: NodeId, channel: Channel, link: std::sync::Arc<Link>) {
+pub(super) async fn run(
+    shared: Weak<Shared>,
+    node: NodeId,
+    channel: Channel,
+    link: std::sync::Arc<Link>,
+) {
     // The number of sessions and attempts that may have lost messages.
     let (mut losses, mut pause) = (0, TELL_AFTER);
     let mut tcp = true;
@@ -156,23 +181,36 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, channel: Channel, li
                 return;
             }
         }
-        pause = if link.is_empty() { (pause * 2).min(TELL_AFTER_MAX) } else { TELL_AFTER };
-        let Some(connecting) = shared.upgrade().filter(|shared| shared.has_peer(node)) else { return };
+        pause = if link.is_empty() {
+            (pause * 2).min(TELL_AFTER_MAX)
+        } else {
+            TELL_AFTER
+        };
+        let Some(connecting) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
+            return;
+        };
         let result = connecting.connect(node, Line::of(channel)).await;
         drop(connecting);
         let (why, connection) = match result {
-            Ok(connection) => (session(&shared, &connection, (node, channel), tcp, &link, losses).await, Some(connection)),
+            Ok(connection) => (
+                session(&shared, &connection, (node, channel), tcp, &link, losses).await,
+                Some(connection),
+            ),
             Err(e) => (e, None),
         };
-        let Some(shared) = shared.upgrade() else { return };
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
         let began = connection.is_some();
-        // The peer answers over QUIC, so large segments are evidently dropped in transit. That happens if a switch does not allow
-        // jumbo frames.
+        // The peer answers over QUIC, so large segments are evidently dropped in transit. That
+        // happens if a switch does not allow jumbo frames.
         tcp = !(began && why.kind() == io::ErrorKind::TimedOut);
         if !tcp {
             tracing::warn!(peer = %node, "data over TCP does not arrive, and goes over QUIC now; check the MTU of the network");
         }
-        connection.iter().for_each(|connection| shared.note_end(connection));
+        connection
+            .iter()
+            .for_each(|connection| shared.note_end(connection));
         tracing::debug!(peer = %node, ?channel, "the session is over: {why}");
         if link.clear() || began {
             losses += 1;
@@ -205,7 +243,9 @@ impl Stream {
         {
             match Bulk::connect(&shared, node, connection.remote_address()).await {
                 Ok(bulk) => return Ok(Stream::Bulk(bulk)),
-                Err(e) => tracing::debug!(peer = %node, "bulk data goes over QUIC, since there is no TCP connection: {e}"),
+                Err(e) => {
+                    tracing::debug!(peer = %node, "bulk data goes over QUIC, since there is no TCP connection: {e}")
+                }
             }
         }
         let stream = connection.open_uni().await?;
@@ -214,9 +254,14 @@ impl Stream {
         Ok(Stream::Quic(stream))
     }
 
-    async fn write(&mut self, mut chunks: &mut [bytes::Bytes], strides: &AtomicU64) -> io::Result<()> {
+    async fn write(
+        &mut self,
+        mut chunks: &mut [bytes::Bytes],
+        strides: &AtomicU64,
+    ) -> io::Result<()> {
         let began = Instant::now();
-        let advanced = || _ = strides.fetch_add(u64::from(began.elapsed() >= BATCH_SLOW), Ordering::Relaxed);
+        let advanced =
+            || _ = strides.fetch_add(u64::from(began.elapsed() >= BATCH_SLOW), Ordering::Relaxed);
         match self {
             Stream::Quic(stream) => {
                 while !chunks.is_empty() {
@@ -233,7 +278,10 @@ impl Stream {
     /// Returns when the peer has stopped reading.
     async fn closed(&mut self) -> io::Error {
         match self {
-            Stream::Quic(stream) => io::Error::other(format!("the peer stopped reading: {:?}", stream.stopped().await)),
+            Stream::Quic(stream) => io::Error::other(format!(
+                "the peer stopped reading: {:?}",
+                stream.stopped().await
+            )),
             Stream::Bulk(bulk) => bulk.closed().await,
         }
     }
@@ -270,7 +318,19 @@ async fn session(
         None => return io::Error::other("the daemon is shutting down"),
     };
     let life = *incarnation.borrow_and_update();
-    if let Err(e) = stream.write(&mut [Hello { channel, node: me, incarnation: life, number }.encode()], &link.strides).await {
+    if let Err(e) = stream
+        .write(
+            &mut [Hello {
+                channel,
+                node: me,
+                incarnation: life,
+                number,
+            }
+            .encode()],
+            &link.strides,
+        )
+        .await
+    {
         return e;
     }
     loop {

@@ -1,13 +1,15 @@
-//! Decides which nodes this node accepts: only members, each with the key that the configuration has for it.
+//! Decides which nodes this node accepts: only members, each with the key that the configuration
+//! has for it.
 //!
-//! A node that was offline for a long time may have an old [`MemberList`]. When an unknown node connects, it asks its known peers
-//! for their member lists. It sends its own number on a stream, and the peer returns the member list on the same stream.
+//! A node that was offline for a long time may have an old [`MemberList`]. When an unknown node
+//! connects, it asks its known peers for their member lists. It sends its own number on a stream,
+//! and the peer returns the member list on the same stream.
 //!
 //! Invariants:
 //! - Members that know of a node's removal refuse that node, and send it the reason.
 //! - A node that has just joined knows all keys that are registered.
-//! - Nodes that joined with an earlier release register their keys when they start. Until then, other nodes accept them only with
-//!   a certificate from the old authority.
+//! - Nodes that joined with an earlier release register their keys when they start. Until then,
+//!   other nodes accept them only with a certificate from the old authority.
 
 use super::{Line, Shared, probe, tls};
 use crate::ids::NodeId;
@@ -22,7 +24,8 @@ use tokio::task::JoinSet;
 pub(super) const MEMBER_LIST_BYTES_MAX: usize = 1 << 20;
 /// How long a peer may take to send its member list.
 const ASK_MAX: Duration = Duration::from_secs(2);
-/// Closes the connection of a peer whose certificate does not belong to the node that it claims to be.
+/// Closes the connection of a peer whose certificate does not belong to the node that it claims to
+/// be.
 pub(super) const NOT_THAT_NODE: u32 = 4;
 /// Closes the connection of a node that was removed.
 const REMOVED: u32 = 7;
@@ -30,18 +33,28 @@ const REMOVED: u32 = 7;
 const UNKNOWN: u32 = 8;
 
 impl Shared {
-    /// Merges newer information from a member list. Connects to new peers, and drops those that have left.
+    /// Merges newer information from a member list. Connects to new peers, and drops those that
+    /// have left.
     pub(super) fn learn(shared: &Arc<Shared>, news: &MemberList) {
         let member_list = {
             let mut member_list = shared.member_list.write();
             member_list.learn(news);
             member_list.clone()
         };
-        for (node, peer) in member_list.nodes.iter().filter(|(node, _)| **node != shared.me) {
+        for (node, peer) in member_list
+            .nodes
+            .iter()
+            .filter(|(node, _)| **node != shared.me)
+        {
             Shared::set_peer(shared, *node, peer);
         }
-        let left: Vec<NodeId> =
-            shared.peers.read().keys().copied().filter(|node| member_list.standing(*node) == Standing::Left).collect();
+        let left: Vec<NodeId> = shared
+            .peers
+            .read()
+            .keys()
+            .copied()
+            .filter(|node| member_list.standing(*node) == Standing::Left)
+            .collect();
         for node in left {
             shared.forget(node);
         }
@@ -52,7 +65,9 @@ impl Shared {
 
     /// Drops a removed node. Its tasks find no peer, and end.
     fn forget(&self, node: NodeId) {
-        let Some(peer) = self.peers.write().remove(&node) else { return };
+        let Some(peer) = self.peers.write().remove(&node) else {
+            return;
+        };
         self.sessions.close(node);
         peer.redial.notify_waiters();
         peer.links.iter().for_each(|link| link.stir());
@@ -65,8 +80,13 @@ impl Shared {
         }
     }
 
-    /// Decides whether to accept a node that has the key in this certificate. The error says why not.
-    pub(super) fn judge(&self, node: NodeId, certificate: &CertificateDer<'_>) -> Result<(), (u32, &'static str)> {
+    /// Decides whether to accept a node that has the key in this certificate. The error says why
+    /// not.
+    pub(super) fn judge(
+        &self,
+        node: NodeId,
+        certificate: &CertificateDer<'_>,
+    ) -> Result<(), (u32, &'static str)> {
         let standing = self.member_list.read().standing(node);
         match standing {
             Standing::Member(Some(key)) if tls::key_of(certificate) == Some(key) => Ok(()),
@@ -74,43 +94,69 @@ impl Shared {
             Standing::Left => Err((REMOVED, "the node was removed from the cluster")),
             Standing::Unknown => Err((UNKNOWN, "the node is not known here")),
             Standing::Member(None) => {
-                let is_signed = self.authority.as_ref().is_some_and(|authority| tls::is_signed_by(certificate, authority));
-                is_signed.then_some(()).ok_or((NOT_THAT_NODE, "the node's key is not registered"))
+                let is_signed = self
+                    .authority
+                    .as_ref()
+                    .is_some_and(|authority| tls::is_signed_by(certificate, authority));
+                is_signed
+                    .then_some(())
+                    .ok_or((NOT_THAT_NODE, "the node's key is not registered"))
             }
         }
     }
 
     /// Checks the certificate of the node that answered at a peer's address.
-    pub(super) fn check(&self, node: NodeId, certificate: &CertificateDer<'_>, connection: &quinn::Connection) -> io::Result<()> {
+    pub(super) fn check(
+        &self,
+        node: NodeId,
+        certificate: &CertificateDer<'_>,
+        connection: &quinn::Connection,
+    ) -> io::Result<()> {
         self.judge(node, certificate).map_err(|(code, why)| {
             connection.close(code.into(), why.as_bytes());
             io::Error::new(io::ErrorKind::PermissionDenied, why)
         })
     }
 
-    /// Whether the other end of a connection is this node, and a member. Closes a QUIC connection if not.
+    /// Whether the other end of a connection is this node, and a member. Closes a QUIC connection
+    /// if not.
     pub(super) async fn admit(
         shared: &Arc<Shared>,
         node: NodeId,
         certificate: &CertificateDer<'_>,
         connection: Option<&quinn::Connection>,
     ) -> bool {
-        // Peers connect as soon as the sockets are open, but this node may not know the members yet.
-        if shared.is_configured.subscribe().wait_for(|is_configured| *is_configured).await.is_err() {
+        // Peers connect as soon as the sockets are open, but this node may not know the members
+        // yet.
+        if shared
+            .is_configured
+            .subscribe()
+            .wait_for(|is_configured| *is_configured)
+            .await
+            .is_err()
+        {
             return false;
         }
-        let mut verdict = if node == shared.me || !tls::is_certificate_of(certificate, node, &shared.cluster) {
-            Err((NOT_THAT_NODE, "the certificate does not belong to that node"))
-        } else {
-            shared.judge(node, certificate)
-        };
+        let mut verdict =
+            if node == shared.me || !tls::is_certificate_of(certificate, node, &shared.cluster) {
+                Err((
+                    NOT_THAT_NODE,
+                    "the certificate does not belong to that node",
+                ))
+            } else {
+                shared.judge(node, certificate)
+            };
         if verdict.is_err_and(|(code, _)| code == UNKNOWN) {
             Shared::ask_around(shared, node).await;
             verdict = shared.judge(node, certificate);
         }
-        let Err((code, why)) = verdict else { return true };
+        let Err((code, why)) = verdict else {
+            return true;
+        };
         tracing::warn!(claimed = %node, from = ?connection.map(quinn::Connection::remote_address), "refused a connection: {why}");
-        connection.iter().for_each(|connection| connection.close(code.into(), why.as_bytes()));
+        connection
+            .iter()
+            .for_each(|connection| connection.close(code.into(), why.as_bytes()));
         false
     }
 
@@ -125,7 +171,9 @@ impl Shared {
         let mut asked = JoinSet::new();
         for peer in peers {
             let shared = Arc::clone(shared);
-            asked.spawn(async move { tokio::time::timeout(ASK_MAX, shared.member_list_of(peer)).await });
+            asked.spawn(
+                async move { tokio::time::timeout(ASK_MAX, shared.member_list_of(peer)).await },
+            );
         }
         while let Some(answer) = asked.join_next().await {
             if let Ok(Ok(Ok(member_list))) = answer {
@@ -142,7 +190,10 @@ impl Shared {
         let (mut send, mut recv) = connection.open_bi().await?;
         send.write_all(&self.me.0.to_le_bytes()).await?;
         send.finish()?;
-        let bytes = recv.read_to_end(MEMBER_LIST_BYTES_MAX).await.map_err(io::Error::other)?;
+        let bytes = recv
+            .read_to_end(MEMBER_LIST_BYTES_MAX)
+            .await
+            .map_err(io::Error::other)?;
         postcard::from_bytes(&bytes).map_err(io::Error::other)
     }
 
@@ -167,13 +218,21 @@ pub(super) async fn answer(
     if recv.read_exact(&mut node).await.is_err() {
         return;
     }
-    let Some(shared) = shared.upgrade() else { return };
+    let Some(shared) = shared.upgrade() else {
+        return;
+    };
     let node = NodeId(u32::from_le_bytes(node));
     if !Shared::admit(&shared, node, &certificate, Some(&connection)).await {
         return;
     }
-    let Ok(padding) = recv.read_to_end(probe::PADDING_BYTES).await else { return };
-    let bytes = if padding.is_empty() { postcard::to_allocvec(&*shared.member_list.read()).unwrap_or_default() } else { padding };
+    let Ok(padding) = recv.read_to_end(probe::PADDING_BYTES).await else {
+        return;
+    };
+    let bytes = if padding.is_empty() {
+        postcard::to_allocvec(&*shared.member_list.read()).unwrap_or_default()
+    } else {
+        padding
+    };
     drop(shared);
     let _ = send.set_priority(probe::PRIORITY);
     if send.write_all(&bytes).await.is_ok() {

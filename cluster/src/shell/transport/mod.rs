@@ -1,14 +1,18 @@
-//! Messaging over QUIC with mutual TLS (`quinn`), bulk data over TCP, and the tether that detects dead processes.
+//! Messaging over QUIC with mutual TLS (`quinn`), bulk data over TCP, and the tether that detects
+//! dead processes.
 //!
-//! Each node connects to every peer that it sends messages to, and accepts connections from its peers. Replies travel on the
-//! node's own connection. The messages of one channel to one peer form an ordered stream. When the stream breaks, the session
-//! ends for both nodes. If the peer cannot be reached, messages can be lost without a broken stream. The next stream then
-//! reports the loss first.
+//! Each node connects to every peer that it sends messages to, and accepts connections from its
+//! peers. Replies travel on the node's own connection. The messages of one channel to one peer form
+//! an ordered stream. When the stream breaks, the session ends for both nodes. If the peer cannot
+//! be reached, messages can be lost without a broken stream. The next stream then reports the loss
+//! first.
 //!
 //! Invariants:
 //! - Those of [`Transport`].
-//! - Only the hello is read from a stream until the other end has proved that it is the member that it claims to be (`members`).
-//! - When [`QuicTransport::shutdown`] returns, both sockets are closed and the address can be bound again.
+//! - Only the hello is read from a stream until the other end has proved that it is the member that
+//!   it claims to be (`members`).
+//! - When [`QuicTransport::shutdown`] returns, both sockets are closed and the address can be bound
+//!   again.
 //!
 //! Excludes: the making of certificates, joining, and the list of members (`consensus`).
 
@@ -25,13 +29,17 @@ mod socket;
 mod tether;
 mod tls;
 
-pub use tls::{ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name};
+pub use tls::{
+    ALPN_JOIN, ALPN_MEMBER, TlsIdentity, guest_config, is_certificate_of, key_of, node_name,
+};
 
 use crate::gauge::Rates;
 use crate::ids::{Incarnation, NodeId};
 use crate::member_list::{MemberList, PeerAddr};
 use crate::timing::Timing;
-use crate::transport::{Channel, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport};
+use crate::transport::{
+    Channel, Message, PathFault, Peer, PeerWatcher, Receipt, Receiver, Transport,
+};
 use crate::{BoxFuture, VecMap, watch};
 use frame::Hello;
 use link::{Link, Links};
@@ -54,7 +62,8 @@ const SOCKET_BYTES: usize = 8 << 20;
 const IDLE_MIN: Duration = Duration::from_secs(3);
 /// The maximum duration of a handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
-/// The maximum number of connections that are served at the same time, including those of unknown origin.
+/// The maximum number of connections that are served at the same time, including those of unknown
+/// origin.
 const CONNECTIONS_MAX: usize = 4096;
 /// How many times the transport tries to bind an address that is in use, every [`RETRY`].
 const BIND_TRIES_MAX: u32 = 20;
@@ -63,7 +72,8 @@ const TELL_MAX: Duration = Duration::from_millis(500);
 /// The pause after a failed attempt, so that a peer that is down causes no load.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Serves connections of nodes that want to join (ALPN `pulsar-join/2`). Data from them cannot be trusted.
+/// Serves connections of nodes that want to join (ALPN `pulsar-join/2`). Data from them cannot be
+/// trusted.
 pub trait JoinHandler: Send + Sync + 'static {
     /// Serves the joining node until it is admitted or refused.
     fn join(&self, connection: quinn::Connection) -> BoxFuture<'static, ()>;
@@ -93,7 +103,8 @@ struct PeerState {
     greeted: Option<Incarnation>,
     links: Links,
     path: Arc<probe::Path>,
-    /// Signalled when the peer has just responded or has a new address. Pending connection attempts then start again.
+    /// Signalled when the peer has just responded or has a new address. Pending connection attempts
+    /// then start again.
     redial: Arc<tokio::sync::Notify>,
     /// One connection for each [`Line`].
     connections: [Arc<Slot>; 3],
@@ -111,7 +122,11 @@ enum Line {
 
 impl Line {
     fn of(channel: Channel) -> Line {
-        if channel == Channel::Membership { Line::Membership } else { Line::Layers }
+        if channel == Channel::Membership {
+            Line::Membership
+        } else {
+            Line::Layers
+        }
     }
 }
 
@@ -183,20 +198,33 @@ impl QuicTransport {
         Box::pin(async move {
             let idle = options.timing.dead.max(IDLE_MIN);
             let transport = Arc::new(tls::transport_config(idle)?);
-            let (server, client) = (tls::server_tls(&options.identity)?, tls::client_tls(&options.identity)?);
+            let (server, client) = (
+                tls::server_tls(&options.identity)?,
+                tls::client_tls(&options.identity)?,
+            );
             let (acceptor, connector) = tls::for_records(server.clone(), client.clone());
-            let (server, client) = (tls::server_config(server, transport.clone())?, tls::client_config(client, transport)?);
+            let (server, client) = (
+                tls::server_config(server, transport.clone())?,
+                tls::client_config(client, transport)?,
+            );
             let mut gauge_client = client.clone();
             gauge_client.transport_config(Arc::new(measure::transport_config(idle)?));
             let listener = patiently(|| tokio::net::TcpListener::bind(options.listen)).await?;
             // With port 0 (in tests), UDP uses the port that the system chose for TCP.
             let addr = listener.local_addr()?;
             let mut config = quinn::EndpointConfig::default();
-            config.max_udp_payload_size(9_000).map_err(io::Error::other)?;
+            config
+                .max_udp_payload_size(9_000)
+                .map_err(io::Error::other)?;
             let socket = patiently(|| std::future::ready(udp_socket(addr))).await?;
             let socket = Arc::new(Socket::new(quinn::TokioRuntime.wrap_udp_socket(socket)?)?);
             let runtime = Arc::new(quinn::TokioRuntime);
-            let endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket.clone(), runtime)?;
+            let endpoint = quinn::Endpoint::new_with_abstract_socket(
+                config,
+                Some(server),
+                socket.clone(),
+                runtime,
+            )?;
             let shared = Arc::new(Shared {
                 me: options.me,
                 cluster: options.identity.cluster,
@@ -224,11 +252,20 @@ impl QuicTransport {
                 join: options.join,
             });
             let mut tasks = JoinSet::new();
-            tasks.spawn(boxed(tether::accept(Arc::downgrade(&shared), listener, acceptor, idle)));
+            tasks.spawn(boxed(tether::accept(
+                Arc::downgrade(&shared),
+                listener,
+                acceptor,
+                idle,
+            )));
             tasks.spawn(boxed(accept(Arc::downgrade(&shared), endpoint)));
             for channel in Channel::ALL {
                 let link = link::of(&shared.local, channel).clone();
-                tasks.spawn(boxed(link::deliver_locally(Arc::downgrade(&shared), channel, link)));
+                tasks.spawn(boxed(link::deliver_locally(
+                    Arc::downgrade(&shared),
+                    channel,
+                    link,
+                )));
             }
             *shared.tasks.lock() = Some(tasks);
             Ok(Arc::new(QuicTransport { shared }))
@@ -249,8 +286,8 @@ impl QuicTransport {
         self.shared.removed.subscribe()
     }
 
-    /// Ends all tasks and connections, and releases the address. Waits briefly until the peers are notified, although they would
-    /// also detect the shutdown.
+    /// Ends all tasks and connections, and releases the address. Waits briefly until the peers are
+    /// notified, although they would also detect the shutdown.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let tasks = self.shared.tasks.lock().take();
@@ -294,11 +331,15 @@ impl Transport for QuicTransport {
     }
 
     fn register(&self, channel: Channel, receiver: Arc<dyn Receiver>) {
-        self.shared.receivers.send_modify(|r| r[channel_index(channel)] = Some(receiver));
+        self.shared
+            .receivers
+            .send_modify(|r| r[channel_index(channel)] = Some(receiver));
     }
 
     fn configure(&self, incarnation: Incarnation, member_list: &MemberList) {
-        self.shared.incarnation.send_if_modified(|i| std::mem::replace(i, incarnation) != incarnation);
+        self.shared
+            .incarnation
+            .send_if_modified(|i| std::mem::replace(i, incarnation) != incarnation);
         Shared::learn(&self.shared, member_list);
         self.shared.is_configured.send_replace(true);
     }
@@ -308,16 +349,28 @@ impl Transport for QuicTransport {
     }
 
     fn path_faults(&self) -> VecMap<NodeId, PathFault> {
-        self.shared.peers.read().iter().filter_map(|(node, peer)| Some((*node, peer.path.fault()?))).collect()
+        self.shared
+            .peers
+            .read()
+            .iter()
+            .filter_map(|(node, peer)| Some((*node, peer.path.fault()?)))
+            .collect()
     }
 
     fn path_rates(&self) -> VecMap<NodeId, Rates> {
         let peers = self.shared.peers.read();
-        peers.iter().map(|(node, peer)| (*node, peer.path.gauge.lock().rates())).collect()
+        peers
+            .iter()
+            .map(|(node, peer)| (*node, peer.path.gauge.lock().rates()))
+            .collect()
     }
 
     fn strides(&self, to: NodeId, channel: Channel) -> u64 {
-        self.shared.peers.read().get(&to).map_or(0, |peer| link::of(&peer.links, channel).strides.load(Ordering::Relaxed))
+        self.shared.peers.read().get(&to).map_or(0, |peer| {
+            link::of(&peer.links, channel)
+                .strides
+                .load(Ordering::Relaxed)
+        })
     }
 }
 
@@ -348,15 +401,40 @@ impl Shared {
         let links: Links = std::array::from_fn(|_| Arc::new(Link::default()));
         for channel in Channel::ALL {
             let link = link::of(&links, channel).clone();
-            tasks.spawn_on(boxed(link::run(Arc::downgrade(shared), node, channel, link)), &shared.runtime);
+            tasks.spawn_on(
+                boxed(link::run(Arc::downgrade(shared), node, channel, link)),
+                &shared.runtime,
+            );
         }
         let path = Arc::<probe::Path>::default();
-        tasks.spawn_on(boxed(probe::run(Arc::downgrade(shared), node, path.clone(), shared.timing.dead)), &shared.runtime);
         tasks.spawn_on(
-            boxed(measure::run(Arc::downgrade(shared), node, path.clone(), links.clone(), shared.timing.dead)),
+            boxed(probe::run(
+                Arc::downgrade(shared),
+                node,
+                path.clone(),
+                shared.timing.dead,
+            )),
             &shared.runtime,
         );
-        tasks.spawn_on(boxed(tether::watch(Arc::downgrade(shared), node, path.clone(), shared.idle)), &shared.runtime);
+        tasks.spawn_on(
+            boxed(measure::run(
+                Arc::downgrade(shared),
+                node,
+                path.clone(),
+                links.clone(),
+                shared.timing.dead,
+            )),
+            &shared.runtime,
+        );
+        tasks.spawn_on(
+            boxed(tether::watch(
+                Arc::downgrade(shared),
+                node,
+                path.clone(),
+                shared.idle,
+            )),
+            &shared.runtime,
+        );
         let connections = std::array::from_fn(|_| Arc::default());
         peers.insert(
             node,
@@ -372,8 +450,8 @@ impl Shared {
         );
     }
 
-    /// The peer has responded. Restarts pending connection attempts, which send packets at ever longer intervals. Returns the
-    /// signal that wakes these attempts.
+    /// The peer has responded. Restarts pending connection attempts, which send packets at ever
+    /// longer intervals. Returns the signal that wakes these attempts.
     fn redial(&self, node: NodeId) -> Option<Arc<tokio::sync::Notify>> {
         let redial = self.peers.read().get(&node)?.redial.clone();
         redial.notify_waiters();
@@ -385,11 +463,14 @@ impl Shared {
     }
 
     fn address_and_life(&self, node: NodeId) -> Option<(String, Incarnation)> {
-        self.peers.read().get(&node).map(|p| (p.addr.clone(), p.life))
+        self.peers
+            .read()
+            .get(&node)
+            .map(|p| (p.addr.clone(), p.life))
     }
 
-    /// All incarnations of a peer up to `upto` have ended. Drops the connections to them. The next process does not know
-    /// these, so messages on them would be lost until they time out.
+    /// All incarnations of a peer up to `upto` have ended. Drops the connections to them. The next
+    /// process does not know these, so messages on them would be lost until they time out.
     fn process_gone(&self, node: NodeId, upto: Incarnation) {
         let connections = self.peers.read().get(&node).map(|p| p.connections.clone());
         for cell in connections.into_iter().flatten() {
@@ -409,8 +490,12 @@ impl Shared {
     /// Returns a connection to a peer. Connects if there is none.
     async fn connect(&self, node: NodeId, line: Line) -> io::Result<quinn::Connection> {
         let unknown = || io::Error::other("the node's address is not known");
-        let (cell, redial) =
-            self.peers.read().get(&node).map(|p| (p.connections[line as usize].clone(), p.redial.clone())).ok_or_else(unknown)?;
+        let (cell, redial) = self
+            .peers
+            .read()
+            .get(&node)
+            .map(|p| (p.connections[line as usize].clone(), p.redial.clone()))
+            .ok_or_else(unknown)?;
         let failures = cell.failures.load(Ordering::Acquire);
         let mut connection = cell.connection.lock().await;
         if let Some(c) = connection.as_ref().filter(|c| c.close_reason().is_none()) {
@@ -432,7 +517,9 @@ impl Shared {
                 }
             }
         };
-        let made = tokio::time::timeout(CONNECT_MAX, attempts).await.unwrap_or_else(|_| Err(silent()));
+        let made = tokio::time::timeout(CONNECT_MAX, attempts)
+            .await
+            .unwrap_or_else(|_| Err(silent()));
         match made {
             Ok(c) => {
                 *connection = Some(c.clone());
@@ -448,12 +535,24 @@ impl Shared {
     }
 
     async fn dial(&self, node: NodeId, addr: &str, line: Line) -> io::Result<quinn::Connection> {
-        let addr =
-            tokio::net::lookup_host(addr).await?.next().ok_or_else(|| io::Error::other(format!("{addr} has no address")))?;
-        let config = if line == Line::Gauge { &self.gauge_client } else { &self.client };
-        let connecting = self.endpoint.connect_with(config.clone(), addr, &node_name(node, &self.cluster));
-        let connection = connecting.map_err(io::Error::other)?.await.map_err(io::Error::other)?;
-        let certificate = certificate_of(&connection).ok_or_else(|| io::Error::other("it presented no certificate"))?;
+        let addr = tokio::net::lookup_host(addr)
+            .await?
+            .next()
+            .ok_or_else(|| io::Error::other(format!("{addr} has no address")))?;
+        let config = if line == Line::Gauge {
+            &self.gauge_client
+        } else {
+            &self.client
+        };
+        let connecting =
+            self.endpoint
+                .connect_with(config.clone(), addr, &node_name(node, &self.cluster));
+        let connection = connecting
+            .map_err(io::Error::other)?
+            .await
+            .map_err(io::Error::other)?;
+        let certificate = certificate_of(&connection)
+            .ok_or_else(|| io::Error::other("it presented no certificate"))?;
         self.check(node, &certificate, &connection)?;
         Ok(connection)
     }
@@ -461,7 +560,9 @@ impl Shared {
     /// Records the incarnation in a peer's hello. If it is new, all older ones have ended.
     fn greeted(&self, hello: Hello) {
         let mut peers = self.peers.write();
-        let Some(p) = peers.get_mut(&hello.node) else { return };
+        let Some(p) = peers.get_mut(&hello.node) else {
+            return;
+        };
         let known = p.greeted.unwrap_or(p.life);
         p.greeted = p.greeted.max(Some(hello.incarnation));
         if known < hello.incarnation {
@@ -473,12 +574,14 @@ impl Shared {
     }
 }
 
-/// Gives all tasks one type, because Rust compiles tokio's code for tasks again for each type of future.
+/// Gives all tasks one type, because Rust compiles tokio's code for tasks again for each type of
+/// future.
 fn boxed(task: impl Future<Output = ()> + Send + 'static) -> BoxFuture<'static, ()> {
     Box::pin(task)
 }
 
-/// Binds a socket. If the address is in use, tries again for a while, because an exiting daemon may still hold it.
+/// Binds a socket. If the address is in use, tries again for a while, because an exiting daemon may
+/// still hold it.
 async fn patiently<T, F: Future<Output = io::Result<T>>>(bind: impl Fn() -> F) -> io::Result<T> {
     for _ in 0..BIND_TRIES_MAX {
         match bind().await {
@@ -489,10 +592,15 @@ async fn patiently<T, F: Future<Output = io::Result<T>>>(bind: impl Fn() -> F) -
     bind().await
 }
 
-/// Creates the UDP socket, with buffers that can hold a burst. Root can exceed the system's limit for their size.
+/// Creates the UDP socket, with buffers that can hold a burst. Root can exceed the system's limit
+/// for their size.
 fn udp_socket(addr: SocketAddr) -> io::Result<std::net::UdpSocket> {
     use nix::sys::socket::{setsockopt, sockopt};
-    let socket = socket2::Socket::new(socket2::Domain::for_address(addr), socket2::Type::DGRAM, None)?;
+    let socket = socket2::Socket::new(
+        socket2::Domain::for_address(addr),
+        socket2::Type::DGRAM,
+        None,
+    )?;
     socket.set_nonblocking(true)?;
     if setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BYTES).is_err() {
         let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
@@ -524,7 +632,10 @@ async fn accept(shared: Weak<Shared>, endpoint: quinn::Endpoint) {
 
 /// The certificate of the other end.
 pub fn certificate_of(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
-    let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+    let chain = connection
+        .peer_identity()?
+        .downcast::<Vec<CertificateDer<'static>>>()
+        .ok()?;
     chain.into_iter().next()
 }
 
@@ -546,12 +657,19 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         return Ok(());
     }
     let Some(certificate) = certificate_of(&connection) else {
-        connection.close(members::NOT_THAT_NODE.into(), b"a node's certificate is needed");
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "a connection without a certificate was refused"));
+        connection.close(
+            members::NOT_THAT_NODE.into(),
+            b"a node's certificate is needed",
+        );
+        return Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "a connection without a certificate was refused",
+        ));
     };
     let mut tasks = JoinSet::new();
     let end = loop {
-        let (shared, connection, certificate) = (shared.clone(), connection.clone(), certificate.clone());
+        let (shared, connection, certificate) =
+            (shared.clone(), connection.clone(), certificate.clone());
         tokio::select! {
             biased;
             stream = connection.accept_uni() => match stream {
@@ -565,22 +683,25 @@ async fn connection(shared: Weak<Shared>, incoming: quinn::Incoming) -> io::Resu
         };
         while tasks.try_join_next().is_some() {}
     };
-    // The streams end with the connection, and each task must then notify its channel. So wait for them instead of aborting
-    // them.
+    // The streams end with the connection, and each task must then notify its channel. So wait for
+    // them instead of aborting them.
     while tasks.join_next().await.is_some() {}
     Err(io::Error::other(end))
 }
 
-/// Waits until a channel has registered its receiver, and returns it. A message that is dropped earlier would be lost without
-/// a notification. `None` if the transport is gone.
-async fn started(receivers: &mut watch::Receiver<Receivers>, channel: Channel) -> Option<Arc<dyn Receiver>> {
+/// Waits until a channel has registered its receiver, and returns it. A message that is dropped
+/// earlier would be lost without a notification. `None` if the transport is gone.
+async fn started(
+    receivers: &mut watch::Receiver<Receivers>,
+    channel: Channel,
+) -> Option<Arc<dyn Receiver>> {
     let at = channel_index(channel);
     receivers.wait_for(|r| r[at].is_some()).await.ok()?;
     receivers.borrow()[at].clone()
 }
 
-/// Serves one stream, with the messages of one channel from one incarnation of a peer, in order. `connection`: the QUIC connection
-/// that carries the stream; `None` for TCP.
+/// Serves one stream, with the messages of one channel from one incarnation of a peer, in order.
+/// `connection`: the QUIC connection that carries the stream; `None` for TCP.
 async fn inbound(
     shared: Weak<Shared>,
     connection: Option<quinn::Connection>,
@@ -588,11 +709,21 @@ async fn inbound(
     mut stream: impl AsyncRead + Unpin,
 ) {
     let hello = tokio::time::timeout(CONNECT_MAX, Hello::read(&mut stream)).await;
-    let hello = hello.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "the peer sent no hello in time")));
-    let Ok(hello) = hello.inspect_err(|e| tracing::warn!("refused a stream from a peer: {e}")) else {
-        return connection.iter().for_each(|connection| connection.close(5u32.into(), b"bad hello"));
+    let hello = hello.unwrap_or_else(|_| {
+        Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the peer sent no hello in time",
+        ))
+    });
+    let Ok(hello) = hello.inspect_err(|e| tracing::warn!("refused a stream from a peer: {e}"))
+    else {
+        return connection
+            .iter()
+            .for_each(|connection| connection.close(5u32.into(), b"bad hello"));
     };
-    let Some(strong) = shared.upgrade() else { return };
+    let Some(strong) = shared.upgrade() else {
+        return;
+    };
     if !Shared::admit(&strong, hello.node, &certificate, connection.as_ref()).await {
         return;
     }
@@ -603,14 +734,23 @@ async fn inbound(
         Begun::TooLate => return,
     }
     let session = strong.last_session.fetch_add(1, Ordering::Relaxed);
-    let from = Peer { node: hello.node, incarnation: hello.incarnation, session };
+    let from = Peer {
+        node: hello.node,
+        incarnation: hello.incarnation,
+        session,
+    };
     let mut receivers = strong.receivers.subscribe();
     drop(strong);
     let why = loop {
         match frame::read(hello.channel, &mut stream).await {
             Ok(Some(message)) => {
-                let Some(receiver) = started(&mut receivers, hello.channel).await else { return };
-                if !shared.upgrade().is_some_and(|s| s.sessions.is_newest(hello)) {
+                let Some(receiver) = started(&mut receivers, hello.channel).await else {
+                    return;
+                };
+                if !shared
+                    .upgrade()
+                    .is_some_and(|s| s.sessions.is_newest(hello))
+                {
                     return;
                 }
                 receiver.receive(from, message);

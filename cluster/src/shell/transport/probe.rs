@@ -1,12 +1,14 @@
 //! Finds out which peers this node can really exchange messages with.
 //!
-//! Heartbeats go only to the leader, and are small. So each node also sends a probe to each peer, which returns it. A probe fills
-//! more than a packet, and travels on the connection that the layers use. It overtakes their data, so a full link does not delay it.
+//! Heartbeats go only to the leader, and are small. So each node also sends a probe to each peer,
+//! which returns it. A probe fills more than a packet, and travels on the connection that the
+//! layers use. It overtakes their data, so a full link does not delay it.
 //!
-//! A probe is a request for the member list (see `members`) with padding behind it. Earlier releases answer it with their member
-//! list.
+//! A probe is a request for the member list (see `members`) with padding behind it. Earlier
+//! releases answer it with their member list.
 //!
-//! Excludes: the loss of single packets (`measure`), and the reaction to a broken path (`consensus`).
+//! Excludes: the loss of single packets (`measure`), and the reaction to a broken path
+//! (`consensus`).
 
 use super::{Line, RETRY, Shared};
 use crate::gauge::Gauge;
@@ -37,7 +39,9 @@ pub(super) struct Path {
 
 impl Path {
     pub(super) fn answers(&self) -> bool {
-        self.good_until.lock().is_some_and(|until| Instant::now() < until)
+        self.good_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Records whether a TCP connection has failed although the peer answered over UDP.
@@ -46,14 +50,23 @@ impl Path {
     }
 
     pub(super) fn fault(&self) -> Option<PathFault> {
-        if self.answers() { self.lacks_tcp.load(Ordering::Relaxed).then_some(PathFault::NoTcp) } else { Some(PathFault::Silent) }
+        if self.answers() {
+            self.lacks_tcp
+                .load(Ordering::Relaxed)
+                .then_some(PathFault::NoTcp)
+        } else {
+            Some(PathFault::Silent)
+        }
     }
 }
 
-/// Probes a peer until the transport is gone or the peer was removed. `dead` is that of the cluster's timing.
+/// Probes a peer until the transport is gone or the peer was removed. `dead` is that of the
+/// cluster's timing.
 pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dead: Duration) {
     loop {
-        let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else { return };
+        let Some(strong) = shared.upgrade().filter(|shared| shared.has_peer(node)) else {
+            return;
+        };
         let (me, patience) = (strong.me, strong.idle * 2);
         let connection = strong.connect(node, Line::Layers).await;
         drop(strong);
@@ -67,16 +80,20 @@ pub(super) async fn run(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, dea
                 *path.good_until.lock() = Some(Instant::now() + dead / 2);
                 dead / 4
             }
-            // The connection of a peer that has restarted ends once. A peer that refuses this node ends each one.
+            // The connection of a peer that has restarted ends once. A peer that refuses this node
+            // ends each one.
             Ok(Err(_)) if path.answers() => RETRY,
             Ok(Err(_)) => dead / 4,
             Err(_) => {
-                // Small packets can keep such a connection alive. It would resend ever more rarely, and miss the repair.
+                // Small packets can keep such a connection alive. It would resend ever more rarely,
+                // and miss the repair.
                 connection.close(9u32.into(), b"large packets do not arrive");
                 RETRY
             }
         };
-        shared.upgrade().inspect(|shared| shared.note_end(&connection));
+        shared
+            .upgrade()
+            .inspect(|shared| shared.note_end(&connection));
         tokio::time::sleep(pause).await;
     }
 }
@@ -85,8 +102,17 @@ async fn exchange(connection: &quinn::Connection, me: NodeId) -> io::Result<()> 
     let (mut send, mut recv) = connection.open_bi().await?;
     let _ = send.set_priority(PRIORITY);
     // An earlier release stops reading after the number, so only the answer counts.
-    let _ = send.write_all(&[&me.0.to_le_bytes()[..], &[0; PADDING_BYTES]].concat()).await;
+    let _ = send
+        .write_all(&[&me.0.to_le_bytes()[..], &[0; PADDING_BYTES]].concat())
+        .await;
     let _ = send.finish();
-    let answer = recv.read_to_end(super::members::MEMBER_LIST_BYTES_MAX).await.map_err(io::Error::other)?;
-    if answer.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+    let answer = recv
+        .read_to_end(super::members::MEMBER_LIST_BYTES_MAX)
+        .await
+        .map_err(io::Error::other)?;
+    if answer.is_empty() {
+        Err(io::ErrorKind::UnexpectedEof.into())
+    } else {
+        Ok(())
+    }
 }

@@ -1,8 +1,9 @@
 //! The records of TLS 1.3 (RFC 8446, section 5) on a connection whose data flows one way.
 //!
-//! rustls makes the handshake and derives all keys, as it does for the kernel's TLS. Its own records would cost an allocation each,
-//! and three copies at the receiver. Here the sender encrypts in the buffer that it gives the kernel, and the receiver decrypts in the
-//! buffer of the message.
+//! rustls makes the handshake and derives all keys, as it does for the kernel's TLS. Its own
+//! records would cost an allocation each, and three copies at the receiver. Here the sender
+//! encrypts in the buffer that it gives the kernel, and the receiver decrypts in the buffer of the
+//! message.
 //!
 //! Invariants:
 //! - No nonce is used twice, and a key encrypts no more records than its cipher allows.
@@ -14,7 +15,9 @@ use ring::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use rustls::client::{ClientConnectionData, UnbufferedClientConnection};
 use rustls::kernel::KernelConnection;
 use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
-use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedConnectionCommon, UnbufferedStatus};
+use rustls::unbuffered::{
+    ConnectionState, EncodeError, UnbufferedConnectionCommon, UnbufferedStatus,
+};
 use rustls::{ClientConfig, CommonState, ConnectionTrafficSecrets, ServerConfig};
 use rustls_pki_types::ServerName;
 use std::io::{self, IoSlice};
@@ -61,23 +64,42 @@ impl Key {
         let (algorithm, key, iv) = match &secrets {
             ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&aead::AES_128_GCM, key, iv),
             ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&aead::AES_256_GCM, key, iv),
-            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&aead::CHACHA20_POLY1305, key, iv),
+            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => {
+                (&aead::CHACHA20_POLY1305, key, iv)
+            }
             _ => return Err(invalid("the cipher is unknown")),
         };
-        let cipher =
-            LessSafeKey::new(UnboundKey::new(algorithm, key.as_ref()).map_err(|_| invalid("a key has the wrong length"))?);
-        Ok(Key { cipher, iv: iv.as_ref().try_into().map_err(io::Error::other)?, sequence })
+        let cipher = LessSafeKey::new(
+            UnboundKey::new(algorithm, key.as_ref())
+                .map_err(|_| invalid("a key has the wrong length"))?,
+        );
+        Ok(Key {
+            cipher,
+            iv: iv.as_ref().try_into().map_err(io::Error::other)?,
+            sequence,
+        })
     }
 
     fn next_nonce(&mut self) -> io::Result<Nonce> {
         let mut nonce = self.iv;
-        nonce[NONCE_LEN - 8..].iter_mut().zip(self.sequence.to_be_bytes()).for_each(|(iv, sequence)| *iv ^= sequence);
-        self.sequence = self.sequence.checked_add(1).ok_or_else(|| invalid("the key is used up"))?;
+        nonce[NONCE_LEN - 8..]
+            .iter_mut()
+            .zip(self.sequence.to_be_bytes())
+            .for_each(|(iv, sequence)| *iv ^= sequence);
+        self.sequence = self
+            .sequence
+            .checked_add(1)
+            .ok_or_else(|| invalid("the key is used up"))?;
         Ok(Nonce::assume_unique_for_key(nonce))
     }
 
     /// Appends a record to `out`. `fill` appends its contents.
-    fn seal(&mut self, kind: u8, out: &mut Vec<u8>, fill: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+    fn seal(
+        &mut self,
+        kind: u8,
+        out: &mut Vec<u8>,
+        fill: impl FnOnce(&mut Vec<u8>),
+    ) -> io::Result<()> {
         let start = out.len();
         out.extend_from_slice(&[0; HEADER_BYTES]);
         fill(out);
@@ -86,15 +108,20 @@ impl Key {
         let [high, low] = ((body.len() + self.cipher.algorithm().tag_len()) as u16).to_be_bytes();
         let (header, nonce) = ([APPLICATION_DATA, 3, 3, high, low], self.next_nonce()?);
         place.copy_from_slice(&header);
-        let tag =
-            self.cipher.seal_in_place_separate_tag(nonce, Aad::from(header), body).map_err(|_| invalid("cannot encrypt"))?;
+        let tag = self
+            .cipher
+            .seal_in_place_separate_tag(nonce, Aad::from(header), body)
+            .map_err(|_| invalid("cannot encrypt"))?;
         out.extend_from_slice(tag.as_ref());
         Ok(())
     }
 }
 
 /// The method that advances the handshake of one side.
-type Process<Side> = for<'c, 'i> fn(&'c mut UnbufferedConnectionCommon<Side>, &'i mut [u8]) -> UnbufferedStatus<'c, 'i, Side>;
+type Process<Side> = for<'c, 'i> fn(
+    &'c mut UnbufferedConnectionCommon<Side>,
+    &'i mut [u8],
+) -> UnbufferedStatus<'c, 'i, Side>;
 
 /// Makes the handshake. It reads one record at a time, so that it takes none with data.
 async fn shake_hands<Side>(
@@ -133,7 +160,9 @@ fn advance<Side>(
             if let Err(EncodeError::InsufficientSize(lack)) = message.encode(&mut []) {
                 let start = output.len();
                 output.resize(start + lack.required_size, 0);
-                message.encode(&mut output[start..]).map_err(io::Error::other)?;
+                message
+                    .encode(&mut output[start..])
+                    .map_err(io::Error::other)?;
             }
             true
         }
@@ -167,10 +196,20 @@ impl Writer {
         judge: impl FnOnce(&CommonState) -> io::Result<()>,
     ) -> io::Result<Writer> {
         let mut tls = UnbufferedClientConnection::new(config, name).map_err(io::Error::other)?;
-        shake_hands(&mut stream, &mut tls, UnbufferedConnectionCommon::<ClientConnectionData>::process_tls_records).await?;
+        shake_hands(
+            &mut stream,
+            &mut tls,
+            UnbufferedConnectionCommon::<ClientConnectionData>::process_tls_records,
+        )
+        .await?;
         judge(&tls)?;
-        let (keys, secrets) = tls.dangerous_into_kernel_connection().map_err(io::Error::other)?;
-        let suite = secrets.negotiated_cipher_suite().tls13().ok_or_else(|| invalid("members use TLS 1.3 only"))?;
+        let (keys, secrets) = tls
+            .dangerous_into_kernel_connection()
+            .map_err(io::Error::other)?;
+        let suite = secrets
+            .negotiated_cipher_suite()
+            .tls13()
+            .ok_or_else(|| invalid("members use TLS 1.3 only"))?;
         Ok(Writer {
             stream,
             secrets,
@@ -181,7 +220,11 @@ impl Writer {
     }
 
     /// Writes all slices. Calls `advanced` whenever the kernel has taken some bytes.
-    pub(super) async fn write(&mut self, mut rest: &mut [IoSlice<'_>], advanced: impl Fn()) -> io::Result<()> {
+    pub(super) async fn write(
+        &mut self,
+        mut rest: &mut [IoSlice<'_>],
+        advanced: impl Fn(),
+    ) -> io::Result<()> {
         while !rest.is_empty() {
             self.batch.clear();
             while !rest.is_empty() && self.batch.len() + HEADER_BYTES + BODY_MAX <= BATCH_BYTES {
@@ -202,7 +245,9 @@ impl Writer {
     /// Moves the data for one record into the batch.
     fn seal_next(&mut self, rest: &mut &mut [IoSlice<'_>]) -> io::Result<()> {
         if self.key.sequence + 1 >= self.records_max {
-            self.key.seal(HANDSHAKE, &mut self.batch, |out| out.extend_from_slice(&KEY_UPDATE))?;
+            self.key.seal(HANDSHAKE, &mut self.batch, |out| {
+                out.extend_from_slice(&KEY_UPDATE)
+            })?;
             self.key = Key::new(self.secrets.update_tx_secret().map_err(io::Error::other)?)?;
         }
         self.key.seal(APPLICATION_DATA, &mut self.batch, |out| {
@@ -215,7 +260,8 @@ impl Writer {
         })
     }
 
-    /// Returns when the connection has ended. An older peer sends tickets for later handshakes, which nobody needs.
+    /// Returns when the connection has ended. An older peer sends tickets for later handshakes,
+    /// which nobody needs.
     pub(super) async fn closed(&mut self) -> io::Error {
         loop {
             match self.stream.read(&mut [0; 256]).await {
@@ -235,28 +281,46 @@ struct Opener {
 }
 
 impl Opener {
-    /// Decrypts the whole records in `bytes`, and gathers their data at its start. Returns the length of the data, and the start of
-    /// the incomplete record.
+    /// Decrypts the whole records in `bytes`, and gathers their data at its start. Returns the
+    /// length of the data, and the start of the incomplete record.
     fn open(&mut self, bytes: &mut [u8]) -> io::Result<(usize, usize)> {
-        let (mut key, mut data, mut next) = (self.key.take().ok_or_else(|| invalid("an earlier record was bad"))?, 0, 0);
+        let (mut key, mut data, mut next) = (
+            self.key
+                .take()
+                .ok_or_else(|| invalid("an earlier record was bad"))?,
+            0,
+            0,
+        );
         while let Some(header) = bytes[next..].first_chunk().copied() {
             let (body, end) = (next + HEADER_BYTES, next + HEADER_BYTES + body_len(header));
             if header[0] != APPLICATION_DATA || body_len(header) > BODY_MAX {
                 return Err(invalid("the header of a record is malformed"));
             }
-            let Some(free_space) = bytes.get_mut(data..end) else { break };
+            let Some(free_space) = bytes.get_mut(data..end) else {
+                break;
+            };
             let nonce = key.next_nonce()?;
-            let opened = key.cipher.open_within(nonce, Aad::from(header), free_space, body - data..);
+            let opened =
+                key.cipher
+                    .open_within(nonce, Aad::from(header), free_space, body - data..);
             let plain = opened.map_err(|_| invalid("a record is not authentic"))?;
             // Zeros may follow the kind.
-            let len = plain.iter().rposition(|byte| *byte != 0).ok_or_else(|| invalid("a record has no kind"))?;
+            let len = plain
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .ok_or_else(|| invalid("a record has no kind"))?;
             match (plain[len], &plain[..len]) {
                 (APPLICATION_DATA, _) if len <= DATA_MAX => data += len,
-                // The peer may ask for a new key of this end too. That is due only before data, and this end sends none.
+                // The peer may ask for a new key of this end too. That is due only before data, and
+                // this end sends none.
                 (HANDSHAKE, [message @ .., 0 | 1]) if *message == KEY_UPDATE[..4] => {
                     key = Key::new(self.secrets.update_rx_secret().map_err(io::Error::other)?)?;
                 }
-                _ => return Err(invalid("the peer has sent an alert, or an unexpected record")),
+                _ => {
+                    return Err(invalid(
+                        "the peer has sent an alert, or an unexpected record",
+                    ));
+                }
             }
             next = end;
         }
@@ -284,28 +348,65 @@ impl Reader {
         judge: impl FnOnce(&CommonState) -> io::Result<T>,
     ) -> io::Result<(Reader, T)> {
         let mut tls = UnbufferedServerConnection::new(config).map_err(io::Error::other)?;
-        shake_hands(&mut stream, &mut tls, UnbufferedConnectionCommon::<ServerConnectionData>::process_tls_records).await?;
+        shake_hands(
+            &mut stream,
+            &mut tls,
+            UnbufferedConnectionCommon::<ServerConnectionData>::process_tls_records,
+        )
+        .await?;
         let judged = judge(&tls)?;
-        let (keys, secrets) = tls.dangerous_into_kernel_connection().map_err(io::Error::other)?;
-        let opener = Opener { secrets, key: Some(Key::new(keys.rx)?) };
-        Ok((Reader { stream, opener, buffer: vec![0; SMALL_BYTES].into(), data: 0..0, partial: 0..0 }, judged))
+        let (keys, secrets) = tls
+            .dangerous_into_kernel_connection()
+            .map_err(io::Error::other)?;
+        let opener = Opener {
+            secrets,
+            key: Some(Key::new(keys.rx)?),
+        };
+        Ok((
+            Reader {
+                stream,
+                opener,
+                buffer: vec![0; SMALL_BYTES].into(),
+                data: 0..0,
+                partial: 0..0,
+            },
+            judged,
+        ))
     }
 }
 
 impl AsyncRead for Reader {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Reader { stream, opener, buffer, data, partial } = self.get_mut();
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Reader {
+            stream,
+            opener,
+            buffer,
+            data,
+            partial,
+        } = self.get_mut();
         while Range::is_empty(data) {
             buffer.copy_within(partial.clone(), 0);
             *partial = 0..partial.len();
             let (kept, free_space) = (partial.end, out.remaining().min(BATCH_BYTES));
             let is_direct = free_space > buffer.len();
-            let target = if is_direct { out.initialize_unfilled_to(free_space) } else { &mut buffer[..] };
+            let target = if is_direct {
+                out.initialize_unfilled_to(free_space)
+            } else {
+                &mut buffer[..]
+            };
             let mut fresh = ReadBuf::new(&mut target[kept..]);
             ready!(Pin::new(&mut *stream).poll_read(context, &mut fresh))?;
             let end = kept + fresh.filled().len();
             if end == kept {
-                return Poll::Ready(if kept == 0 { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) });
+                return Poll::Ready(if kept == 0 {
+                    Ok(())
+                } else {
+                    Err(io::ErrorKind::UnexpectedEof.into())
+                });
             }
             if !is_direct {
                 let (len, next) = opener.open(&mut buffer[..end])?;
@@ -354,13 +455,31 @@ mod tests {
         let name = node_name(NodeId(1), &[0; 16]);
         let made = rcgen::generate_simple_self_signed([name.clone()]).unwrap();
         let key = rustls_pki_types::PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-        let identity = TlsIdentity { cluster: [0; 16], authority: None, certificate: made.cert.der().clone(), key };
-        let provider = rustls::crypto::CryptoProvider { cipher_suites: vec![suite], ..default_provider() };
-        let client = tls::client_with(provider, true).unwrap().with_no_client_auth();
+        let identity = TlsIdentity {
+            cluster: [0; 16],
+            authority: None,
+            certificate: made.cert.der().clone(),
+            key,
+        };
+        let provider = rustls::crypto::CryptoProvider {
+            cipher_suites: vec![suite],
+            ..default_provider()
+        };
+        let client = tls::client_with(provider, true)
+            .unwrap()
+            .with_no_client_auth();
         let (server, client) = tls::for_records(tls::server_tls(&identity).unwrap(), client);
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let sockets = [std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0];
-        Ends { client, server, name: name.try_into().unwrap(), sockets }
+        let sockets = [
+            std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap(),
+            listener.accept().unwrap().0,
+        ];
+        Ends {
+            client,
+            server,
+            name: name.try_into().unwrap(),
+            sockets,
+        }
     }
 
     fn with_tokio(socket: std::net::TcpStream) -> TcpStream {
@@ -369,7 +488,9 @@ mod tests {
     }
 
     fn sample() -> Vec<u8> {
-        (0..WRITES.iter().sum()).map(|n: usize| (n % 251) as u8).collect()
+        (0..WRITES.iter().sum())
+            .map(|n: usize| (n % 251) as u8)
+            .collect()
     }
 
     fn pieces(mut all: &[u8]) -> [&[u8]; WRITES.len()] {
@@ -379,17 +500,28 @@ mod tests {
     /// rustls stands for an older node. It changes its key between the writes.
     #[tokio::test]
     async fn the_reader_understands_rustls() {
-        for suite in ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_some()) {
-            let Ends { client, server, name, sockets: [near, far] } = ends(*suite);
+        for suite in ALL_CIPHER_SUITES
+            .iter()
+            .filter(|suite| suite.tls13().is_some())
+        {
+            let Ends {
+                client,
+                server,
+                name,
+                sockets: [near, far],
+            } = ends(*suite);
             let peer = std::thread::spawn(move || {
-                let mut stream = StreamOwned::new(ClientConnection::new(client, name).unwrap(), near);
+                let mut stream =
+                    StreamOwned::new(ClientConnection::new(client, name).unwrap(), near);
                 for piece in pieces(&sample()) {
                     stream.write_all(piece).unwrap();
                     stream.conn.refresh_traffic_keys().unwrap();
                     stream.flush().unwrap();
                 }
             });
-            let (mut reader, ()) = Reader::accept(with_tokio(far), server, |_| Ok(())).await.unwrap();
+            let (mut reader, ()) = Reader::accept(with_tokio(far), server, |_| Ok(()))
+                .await
+                .unwrap();
             let mut got = Vec::new();
             for len in READS {
                 let mut piece = vec![0; len];
@@ -405,20 +537,38 @@ mod tests {
     /// The writer changes its key after each few records.
     #[tokio::test]
     async fn rustls_understands_the_writer() {
-        for suite in ALL_CIPHER_SUITES.iter().filter(|suite| suite.tls13().is_some()) {
-            let Ends { client, server, name, sockets: [near, far] } = ends(*suite);
+        for suite in ALL_CIPHER_SUITES
+            .iter()
+            .filter(|suite| suite.tls13().is_some())
+        {
+            let Ends {
+                client,
+                server,
+                name,
+                sockets: [near, far],
+            } = ends(*suite);
             let peer = std::thread::spawn(move || {
                 let mut with_tickets = ServerConfig::clone(&server);
                 with_tickets.send_tls13_tickets = 2;
                 let mut got = sample();
                 got.fill(0);
-                StreamOwned::new(ServerConnection::new(with_tickets.into()).unwrap(), far).read_exact(&mut got).unwrap();
+                StreamOwned::new(ServerConnection::new(with_tickets.into()).unwrap(), far)
+                    .read_exact(&mut got)
+                    .unwrap();
                 got
             });
-            let mut writer = Writer::connect(with_tokio(near), client, name, |_| Ok(())).await.unwrap();
+            let mut writer = Writer::connect(with_tokio(near), client, name, |_| Ok(()))
+                .await
+                .unwrap();
             writer.records_max = 5;
             for two in pieces(&sample()).chunks(2) {
-                writer.write(&mut Vec::from_iter(two.iter().map(|piece| IoSlice::new(piece))), || ()).await.unwrap();
+                writer
+                    .write(
+                        &mut Vec::from_iter(two.iter().map(|piece| IoSlice::new(piece))),
+                        || (),
+                    )
+                    .await
+                    .unwrap();
                 assert!(writer.key.sequence < 5);
             }
             writer.closed().await;
@@ -437,15 +587,28 @@ mod tests {
             |record| record.extend_from_within(..),
         ];
         for spoil in spoilers {
-            let Ends { client, server, name, sockets } = ends(ALL_CIPHER_SUITES[0]);
+            let Ends {
+                client,
+                server,
+                name,
+                sockets,
+            } = ends(ALL_CIPHER_SUITES[0]);
             let [near, far] = sockets.map(with_tokio);
-            let both = tokio::try_join!(Writer::connect(near, client, name, |_| Ok(())), Reader::accept(far, server, |_| Ok(())));
+            let both = tokio::try_join!(
+                Writer::connect(near, client, name, |_| Ok(())),
+                Reader::accept(far, server, |_| Ok(()))
+            );
             let (mut writer, (mut reader, ())) = both.unwrap();
-            writer.seal_next(&mut &mut [IoSlice::new(b"data")][..]).unwrap();
+            writer
+                .seal_next(&mut &mut [IoSlice::new(b"data")][..])
+                .unwrap();
             spoil(&mut writer.batch);
             writer.stream.write_all(&writer.batch).await.unwrap();
             drop(writer);
-            assert!(reader.read(&mut [0; 8]).await.is_err() && !matches!(reader.read(&mut [0; 8]).await, Ok(1..)));
+            assert!(
+                reader.read(&mut [0; 8]).await.is_err()
+                    && !matches!(reader.read(&mut [0; 8]).await, Ok(1..))
+            );
         }
     }
 }

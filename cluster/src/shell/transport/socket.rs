@@ -1,12 +1,15 @@
 //! A UDP socket that can be taken away from QUIC.
 //!
-//! `quinn` keeps its socket until every handle is gone *and* every connection has drained. A closed connection drains for
-//! three times its probe timeout, which follows the measured round trip. On a busy machine that takes seconds. But a
-//! transport that has shut down must release its address, whatever the state of its connections.
+//! `quinn` keeps its socket until every handle is gone *and* every connection has drained. A closed
+//! connection drains for three times its probe timeout, which follows the measured round trip. On a
+//! busy machine that takes seconds. But a transport that has shut down must release its address,
+//! whatever the state of its connections.
 //!
 //! Invariants:
-//! - After [`Socket::release`] the operating system's socket is closed, even if there are still references to this one.
-//! - Later datagrams are dropped, which QUIC tolerates. Nothing is received, and no task waits to send.
+//! - After [`Socket::release`] the operating system's socket is closed, even if there are still
+//!   references to this one.
+//! - Later datagrams are dropped, which QUIC tolerates. Nothing is received, and no task waits to
+//!   send.
 //!
 //! Excludes: binding and buffers (the parent module), and the system calls (`quinn`'s own socket).
 
@@ -20,7 +23,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-/// Tasks that wait until they can send, each with its poller. Pollers hold the inner socket, so they are kept here.
+/// Tasks that wait until they can send, each with its poller. Pollers hold the inner socket, so
+/// they are kept here.
 #[derive(Debug, Default)]
 struct Pollers {
     last: u64,
@@ -38,7 +42,11 @@ pub(super) struct Socket {
 impl Socket {
     pub(super) fn new(inner: Arc<dyn AsyncUdpSocket>) -> io::Result<Self> {
         let addr = inner.local_addr()?;
-        Ok(Socket { inner: RwLock::new(Some(inner)), pollers: Mutex::default(), addr })
+        Ok(Socket {
+            inner: RwLock::new(Some(inner)),
+            pollers: Mutex::default(),
+            addr,
+        })
     }
 
     /// Closes the operating system's socket at once.
@@ -58,19 +66,35 @@ impl AsyncUdpSocket for Socket {
             pollers.last += 1;
             let number = pollers.last;
             if let Some(inner) = inner.as_ref() {
-                pollers.pollers.insert(number, Arc::clone(inner).create_io_poller());
+                pollers
+                    .pollers
+                    .insert(number, Arc::clone(inner).create_io_poller());
             }
             number
         };
-        Box::pin(Poller { socket: self, number })
+        Box::pin(Poller {
+            socket: self,
+            number,
+        })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.inner.read().as_ref().map_or(Ok(()), |inner| inner.try_send(transmit))
+        self.inner
+            .read()
+            .as_ref()
+            .map_or(Ok(()), |inner| inner.try_send(transmit))
     }
 
-    fn poll_recv(&self, cx: &mut Context<'_>, bufs: &mut [io::IoSliceMut<'_>], meta: &mut [RecvMeta]) -> Poll<io::Result<usize>> {
-        self.inner.read().as_ref().map_or(Poll::Pending, |inner| inner.poll_recv(cx, bufs, meta))
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [io::IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.inner
+            .read()
+            .as_ref()
+            .map_or(Poll::Pending, |inner| inner.poll_recv(cx, bufs, meta))
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -78,15 +102,24 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.inner.read().as_ref().map_or(1, |inner| inner.max_transmit_segments())
+        self.inner
+            .read()
+            .as_ref()
+            .map_or(1, |inner| inner.max_transmit_segments())
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.inner.read().as_ref().map_or(1, |inner| inner.max_receive_segments())
+        self.inner
+            .read()
+            .as_ref()
+            .map_or(1, |inner| inner.max_receive_segments())
     }
 
     fn may_fragment(&self) -> bool {
-        self.inner.read().as_ref().is_none_or(|inner| inner.may_fragment())
+        self.inner
+            .read()
+            .as_ref()
+            .is_none_or(|inner| inner.may_fragment())
     }
 }
 
@@ -100,7 +133,10 @@ struct Poller {
 impl UdpPoller for Poller {
     fn poll_writable(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut pollers = self.socket.pollers.lock();
-        pollers.pollers.get_mut(&self.number).map_or(Poll::Ready(Ok(())), |p| p.as_mut().poll_writable(cx))
+        pollers
+            .pollers
+            .get_mut(&self.number)
+            .map_or(Poll::Ready(Ok(())), |p| p.as_mut().poll_writable(cx))
     }
 }
 

@@ -1,16 +1,20 @@
-//! The tether: an idle TCP connection to each peer, which shows at once when the peer's process has died.
+//! The tether: an idle TCP connection to each peer, which shows at once when the peer's process has
+//! died.
 //!
-//! When a process exits for any reason, its kernel closes its connections and refuses new ones. So if the peer closes a tether
-//! and then refuses a new one, its process has definitely exited. A refusal alone proves nothing: a firewall also refuses
-//! connections and resets them, but it never closes one in the orderly way.
+//! When a process exits for any reason, its kernel closes its connections and refuses new ones. So
+//! if the peer closes a tether and then refuses a new one, its process has definitely exited. A
+//! refusal alone proves nothing: a firewall also refuses connections and resets them, but it never
+//! closes one in the orderly way.
 //!
 //! Nodes never send data over a tether. If data arrives on a connection, `bulk` serves it.
 //!
 //! Invariants:
-//! - If the other machine disappears silently, its tether ends after a few seconds on both sides ([`keep_alive`]).
+//! - If the other machine disappears silently, its tether ends after a few seconds on both sides
+//!   ([`keep_alive`]).
 //! - A tether to an old incarnation ends when the node learns of a later one.
 //!
-//! Excludes: the reaction to a dead process (`consensus`), and conclusions from silence (heartbeats).
+//! Excludes: the reaction to a dead process (`consensus`), and conclusions from silence
+//! (heartbeats).
 
 use super::probe::Path;
 use super::{Shared, bulk};
@@ -30,18 +34,30 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// The idle time after which the kernel probes the other machine, and the interval between probes.
 const PROBE: Duration = Duration::from_secs(1);
 
-/// Makes the kernel probe an idle connection. Otherwise the connection would stay open forever after the other machine loses
-/// power, and firewalls along the path would forget it. It waits a little longer than QUIC's `idle`.
+/// Makes the kernel probe an idle connection. Otherwise the connection would stay open forever
+/// after the other machine loses power, and firewalls along the path would forget it. It waits a
+/// little longer than QUIC's `idle`.
 pub(super) fn keep_alive(stream: &TcpStream, idle: Duration) {
     let socket = socket2::SockRef::from(stream);
-    let probes = socket2::TcpKeepalive::new().with_time(PROBE).with_interval(PROBE);
-    if let Err(e) = socket.set_tcp_keepalive(&probes).and_then(|()| socket.set_tcp_user_timeout(Some(idle + PROBE))) {
+    let probes = socket2::TcpKeepalive::new()
+        .with_time(PROBE)
+        .with_interval(PROBE);
+    if let Err(e) = socket
+        .set_tcp_keepalive(&probes)
+        .and_then(|()| socket.set_tcp_user_timeout(Some(idle + PROBE)))
+    {
         tracing::debug!("cannot enable keep-alive on a connection: {e}");
     }
 }
 
-/// Accepts tethers and holds each until the other end closes it. Connections that carry data go to `bulk`.
-pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor: Arc<rustls::ServerConfig>, idle: Duration) {
+/// Accepts tethers and holds each until the other end closes it. Connections that carry data go to
+/// `bulk`.
+pub(super) async fn accept(
+    shared: Weak<Shared>,
+    listener: TcpListener,
+    acceptor: Arc<rustls::ServerConfig>,
+    idle: Duration,
+) {
     let held = Arc::new(tokio::sync::Semaphore::new(TETHERS_MAX));
     // Dropped with this task, so the tethers end together with the other tasks of the process.
     let mut tasks = tokio::task::JoinSet::new();
@@ -68,12 +84,15 @@ pub(super) async fn accept(shared: Weak<Shared>, listener: TcpListener, acceptor
 
 /// Keeps a tether to a peer, and reports when the peer's process has exited.
 pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, idle: Duration) {
-    // The incarnation that last closed a tether, and when. An exiting process may still accept one more, and reset that.
+    // The incarnation that last closed a tether, and when. An exiting process may still accept one
+    // more, and reset that.
     let mut closed: Option<(Incarnation, Instant)> = None;
     loop {
-        let Some((addr, life)) = shared.upgrade().and_then(|s| s.address_and_life(node)) else { return };
-        // Read the incarnation before the attempt. A process listens before any node can learn of it, so a refusal then
-        // proves that this incarnation has ended.
+        let Some((addr, life)) = shared.upgrade().and_then(|s| s.address_and_life(node)) else {
+            return;
+        };
+        // Read the incarnation before the attempt. A process listens before any node can learn of
+        // it, so a refusal then proves that this incarnation has ended.
         let has_closed = closed.is_some_and(|(of, at)| of == life && at.elapsed() < CONNECT_MAX);
         let answers = path.answers();
         let made = tokio::time::timeout(CONNECT_MAX, TcpStream::connect(addr.as_str())).await;
@@ -81,13 +100,19 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
         match made {
             Ok(Ok(mut stream)) => {
                 keep_alive(&stream, idle);
-                let Some(news) = shared.upgrade().and_then(|shared| shared.redial(node)) else { return };
+                let Some(news) = shared.upgrade().and_then(|shared| shared.redial(node)) else {
+                    return;
+                };
                 let since = Instant::now();
                 let mut byte = [0u8; 1];
                 loop {
                     let heard = news.notified();
-                    let is_over =
-                        || shared.upgrade().and_then(|s| s.address_and_life(node)).is_none_or(|now| now != (addr.clone(), life));
+                    let is_over = || {
+                        shared
+                            .upgrade()
+                            .and_then(|s| s.address_and_life(node))
+                            .is_none_or(|now| now != (addr.clone(), life))
+                    };
                     if is_over() {
                         break;
                     }
@@ -102,8 +127,8 @@ pub(super) async fn watch(shared: Weak<Shared>, node: NodeId, path: Arc<Path>, i
                         () = heard => {}
                     }
                 }
-                // Reconnect at once, to learn whether the process has exited. But pause if the peer has no space for more tethers
-                // and closes each one immediately.
+                // Reconnect at once, to learn whether the process has exited. But pause if the peer
+                // has no space for more tethers and closes each one immediately.
                 if since.elapsed() > RETRY {
                     continue;
                 }

@@ -1,8 +1,9 @@
-//! TLS of the transport. It proves that the other end has the key in its certificate, and that the certificate names the right
-//! node. The module `members` decides afterwards whether this key belongs to a member.
+//! TLS of the transport. It proves that the other end has the key in its certificate, and that the
+//! certificate names the right node. The module `members` decides afterwards whether this key
+//! belongs to a member.
 //!
-//! The name in a node's certificate is `node-ID.CLUSTER.pulsar`, with the cluster's id in hex. A connection without a
-//! certificate can only use the join protocol, which has its own ALPN name.
+//! The name in a node's certificate is `node-ID.CLUSTER.pulsar`, with the cluster's id in hex. A
+//! connection without a certificate can only use the join protocol, which has its own ALPN name.
 
 use crate::ids::NodeId;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -16,8 +17,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The ALPN name of traffic between members. Members with different numbers do not understand each other, and cannot connect.
-/// The number grows whenever a message changes.
+/// The ALPN name of traffic between members. Members with different numbers do not understand each
+/// other, and cannot connect. The number grows whenever a message changes.
 pub const ALPN_MEMBER: &[u8] = b"pulsar/9";
 /// The ALPN name of the join protocol.
 pub const ALPN_JOIN: &[u8] = b"pulsar-join/2";
@@ -27,7 +28,8 @@ pub const ALPN_JOIN: &[u8] = b"pulsar-join/2";
 pub struct TlsIdentity {
     /// The cluster's id.
     pub cluster: [u8; 16],
-    /// The authority that signed the certificates of nodes in earlier releases, if the cluster is that old.
+    /// The authority that signed the certificates of nodes in earlier releases, if the cluster is
+    /// that old.
     pub authority: Option<CertificateDer<'static>>,
     /// This node's certificate.
     pub certificate: CertificateDer<'static>,
@@ -48,9 +50,16 @@ pub fn node_name(node: NodeId, cluster: &[u8; 16]) -> String {
 }
 
 /// Whether a certificate names this node of this cluster.
-pub fn is_certificate_of(certificate: &CertificateDer<'_>, node: NodeId, cluster: &[u8; 16]) -> bool {
-    let Ok(name) = ServerName::try_from(node_name(node, cluster)) else { return false };
-    webpki::EndEntityCert::try_from(certificate).is_ok_and(|c| c.verify_is_valid_for_subject_name(&name).is_ok())
+pub fn is_certificate_of(
+    certificate: &CertificateDer<'_>,
+    node: NodeId,
+    cluster: &[u8; 16],
+) -> bool {
+    let Ok(name) = ServerName::try_from(node_name(node, cluster)) else {
+        return false;
+    };
+    webpki::EndEntityCert::try_from(certificate)
+        .is_ok_and(|c| c.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
 /// The blake3 hash of the certificate's public key, which identifies the node.
@@ -60,11 +69,26 @@ pub fn key_of(certificate: &CertificateDer<'_>) -> Option<[u8; 32]> {
 }
 
 /// Whether this authority signed a certificate.
-pub(super) fn is_signed_by(certificate: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> bool {
-    let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else { return false };
+pub(super) fn is_signed_by(
+    certificate: &CertificateDer<'_>,
+    authority: &CertificateDer<'_>,
+) -> bool {
+    let Ok(anchor) = webpki::anchor_from_trusted_cert(authority) else {
+        return false;
+    };
     let (anchors, usage) = ([anchor], webpki::KeyUsage::client_auth());
     webpki::EndEntityCert::try_from(certificate).is_ok_and(|certificate| {
-        certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, &[], UnixTime::now(), usage, None, None).is_ok()
+        certificate
+            .verify_for_usage(
+                webpki::ALL_VERIFICATION_ALGS,
+                &anchors,
+                &[],
+                UnixTime::now(),
+                usage,
+                None,
+                None,
+            )
+            .is_ok()
     })
 }
 
@@ -78,7 +102,10 @@ struct KeyOwner {
 
 impl KeyOwner {
     fn new(provider: &CryptoProvider, checks_name: bool) -> Arc<Self> {
-        Arc::new(KeyOwner { algorithms: provider.signature_verification_algorithms, checks_name })
+        Arc::new(KeyOwner {
+            algorithms: provider.signature_verification_algorithms,
+            checks_name,
+        })
     }
 }
 
@@ -95,7 +122,8 @@ impl ServerCertVerifier for KeyOwner {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let certificate = webpki::EndEntityCert::try_from(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let certificate = webpki::EndEntityCert::try_from(certificate)
+            .map_err(|_| CertificateError::BadEncoding)?;
         if self.checks_name && certificate.verify_is_valid_for_subject_name(name).is_err() {
             return Err(CertificateError::NotValidForName.into());
         }
@@ -168,7 +196,8 @@ impl ClientCertVerifier for KeyOwner {
     }
 }
 
-/// Settings of every connection: windows for a fast local network, and a short timeout for silent peers.
+/// Settings of every connection: windows for a fast local network, and a short timeout for silent
+/// peers.
 pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportConfig> {
     let mut t = quinn::TransportConfig::default();
     t.max_idle_timeout(Some(idle.try_into().map_err(io::Error::other)?));
@@ -184,7 +213,8 @@ pub(super) fn transport_config(idle: Duration) -> io::Result<quinn::TransportCon
     t.initial_rtt(Duration::from_millis(1));
     t.initial_mtu(1452);
     let mut mtu = quinn::MtuDiscoveryConfig::default();
-    // Packets of up to 9,000 bytes suit loopback and jumbo frames. With 65,000, pipelined requests fell to 230/s (measured).
+    // Packets of up to 9,000 bytes suit loopback and jumbo frames. With 65,000, pipelined requests
+    // fell to 230/s (measured).
     mtu.upper_bound(9_000);
     t.mtu_discovery_config(Some(mtu));
     let mut congestion = quinn::congestion::CubicConfig::default();
@@ -212,7 +242,9 @@ pub(super) fn server_config(
     tls: rustls::ServerConfig,
     transport: Arc<quinn::TransportConfig>,
 ) -> io::Result<quinn::ServerConfig> {
-    let mut config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls).map_err(io::Error::other)?));
+    let mut config = quinn::ServerConfig::with_crypto(Arc::new(
+        QuicServerConfig::try_from(tls).map_err(io::Error::other)?,
+    ));
     config.transport_config(transport);
     Ok(config)
 }
@@ -223,7 +255,8 @@ pub(super) fn for_records(
     mut client: rustls::ClientConfig,
 ) -> (Arc<rustls::ServerConfig>, Arc<rustls::ClientConfig>) {
     (server.enable_secret_extraction, server.send_tls13_tickets) = (true, 0);
-    (client.enable_secret_extraction, client.resumption) = (true, rustls::client::Resumption::disabled());
+    (client.enable_secret_extraction, client.resumption) =
+        (true, rustls::client::Resumption::disabled());
     (Arc::new(server), Arc::new(client))
 }
 
@@ -233,13 +266,18 @@ fn client(checks_name: bool) -> io::Result<ClientBuilder> {
     client_with(rustls::crypto::ring::default_provider(), checks_name)
 }
 
-pub(super) fn client_with(provider: CryptoProvider, checks_name: bool) -> io::Result<ClientBuilder> {
+pub(super) fn client_with(
+    provider: CryptoProvider,
+    checks_name: bool,
+) -> io::Result<ClientBuilder> {
     let provider = Arc::new(provider);
     let servers = KeyOwner::new(&provider, checks_name);
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?;
-    Ok(builder.dangerous().with_custom_certificate_verifier(servers))
+    Ok(builder
+        .dangerous()
+        .with_custom_certificate_verifier(servers))
 }
 
 /// TLS settings of the connecting end.
@@ -251,14 +289,17 @@ pub(super) fn client_tls(identity: &TlsIdentity) -> io::Result<rustls::ClientCon
     Ok(tls)
 }
 
-/// QUIC settings of a node that has no certificate yet. The caller must check the key of the node that it reaches.
+/// QUIC settings of a node that has no certificate yet. The caller must check the key of the node
+/// that it reaches.
 ///
 /// # Errors
 /// If the TLS library refuses the settings.
 pub fn guest_config(protocol: &[u8]) -> io::Result<quinn::ClientConfig> {
     let mut tls = client(false)?.with_no_client_auth();
     tls.alpn_protocols = vec![protocol.to_vec()];
-    Ok(quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(io::Error::other)?)))
+    Ok(quinn::ClientConfig::new(Arc::new(
+        QuicClientConfig::try_from(tls).map_err(io::Error::other)?,
+    )))
 }
 
 /// QUIC settings of the connecting end.
@@ -266,7 +307,9 @@ pub(super) fn client_config(
     tls: rustls::ClientConfig,
     transport: Arc<quinn::TransportConfig>,
 ) -> io::Result<quinn::ClientConfig> {
-    let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(io::Error::other)?));
+    let mut config = quinn::ClientConfig::new(Arc::new(
+        QuicClientConfig::try_from(tls).map_err(io::Error::other)?,
+    ));
     config.transport_config(transport);
     Ok(config)
 }

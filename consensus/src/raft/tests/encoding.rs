@@ -2,7 +2,9 @@
 
 use crate::machine::Machine;
 use crate::raft::{decode_machine, encode_machine};
-use cluster::config::{Access, Applied, Drains, Level, Move, PoolCommand, Revisions, Standing, Tenancy, Term};
+use cluster::config::{
+    Access, Applied, Drains, Level, Move, PoolCommand, Revisions, Standing, Tenancy, Term,
+};
 use cluster::{Command, Config, DiskId, Epoch, FsId, MirrorId, NodeId};
 
 const FS: FsId = FsId(1);
@@ -13,8 +15,16 @@ fn at_level(level: Level) -> Config {
     while config.level < level {
         assert_eq!(config.apply(&config.raise()), Applied::Ok);
     }
-    let create = PoolCommand::Create { name: "a".into(), uuid: [2; 16], copies: 2, limit: None };
-    assert!(!matches!(config.apply(&Command::Pool(create)), Applied::Refused(_)));
+    let create = PoolCommand::Create {
+        name: "a".into(),
+        uuid: [2; 16],
+        copies: 2,
+        limit: None,
+    };
+    assert!(!matches!(
+        config.apply(&Command::Pool(create)),
+        Applied::Refused(_)
+    ));
     config
 }
 
@@ -22,13 +32,20 @@ fn at_level(level: Level) -> Config {
 fn states_open_with_and_without_drains() {
     let machine = Machine::new(at_level(Level::POOL));
     // Programs that know only the pool write these bytes.
-    let body = postcard::to_allocvec(&(&machine, &machine.config.pool, &machine.config.returns)).unwrap();
+    let body =
+        postcard::to_allocvec(&(&machine, &machine.config.pool, &machine.config.returns)).unwrap();
     let earlier = [&[3], &1u64.to_le_bytes()[..], &body].concat();
     assert_eq!(decode_machine(&earlier).ok().as_ref(), Some(&machine));
     assert_eq!(encode_machine(&machine), Some(earlier));
 
     let mut machine = Machine::new(at_level(Level::SHRINKING));
-    for drains in [Drains::default(), Drains { nodes: [NodeId(2)].into(), disks: [DiskId(3)].into() }] {
+    for drains in [
+        Drains::default(),
+        Drains {
+            nodes: [NodeId(2)].into(),
+            disks: [DiskId(3)].into(),
+        },
+    ] {
         machine.config.drains = drains;
         let bytes = encode_machine(&machine).unwrap();
         assert_eq!(bytes[1], 3, "earlier programs must refuse the state");
@@ -45,22 +62,37 @@ fn each_level_keeps_its_encoding() {
         &pool,
         &[1, 2, 1, 3],
         &[1, 4, 6, 0],
-        &[4, 3, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2],
-        &[5, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
-        &[6, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
-        &[7, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6],
-        &[8, 6, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 1, 0],
         &[
-            9, 7, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 1,
-            0, 8, 1, 0,
+            4, 3, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2,
         ],
         &[
-            10, 7, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6, 1,
-            0, 8, 1, 0,
+            5, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9,
+            1, 3, 8, 5, 3, 1, 1, 6,
         ],
         &[
-            11, 8, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9, 1, 3, 8, 5, 3, 1, 1, 6, 6,
-            12, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 7, 1, 1, 0, 0, 0, 0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0,
+            6, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9,
+            1, 3, 8, 5, 3, 1, 1, 6,
+        ],
+        &[
+            7, 5, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9,
+            1, 3, 8, 5, 3, 1, 1, 6,
+        ],
+        &[
+            8, 6, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9,
+            1, 3, 8, 5, 3, 1, 1, 6, 6, 1, 0,
+        ],
+        &[
+            9, 7, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9,
+            1, 3, 8, 5, 3, 1, 1, 6, 6, 1, 0, 8, 1, 0,
+        ],
+        &[
+            10, 7, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9,
+            1, 3, 8, 5, 3, 1, 1, 6, 6, 1, 0, 8, 1, 0,
+        ],
+        &[
+            11, 8, 1, 7, 1, 2, 1, 1, b'r', 1, b'a', 2, 4, 1, 1, 1, b'r', 3, 4, 1, 4, 3, 2, 4, 4, 9,
+            1, 3, 8, 5, 3, 1, 1, 6, 6, 12, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 8, 7, 1, 1, 0, 0, 0,
+            0, 0, 9, 13, 1, 1, 1, 5, 1, 2, 7, 1, b'u', 1, 0, 9, 0,
         ],
     ];
     let mut config = Config::default();
@@ -70,29 +102,71 @@ fn each_level_keeps_its_encoding() {
                 (config.pool.limits, config.pool.is_stopped, config.returns) =
                     ([(FS, Some(7))].into(), true, [(NodeId(2), Epoch(5))].into())
             }
-            2 => (config.drains.nodes, config.drains.disks) = ([NodeId(2)].into(), [DiskId(3)].into()),
+            2 => {
+                (config.drains.nodes, config.drains.disks) =
+                    ([NodeId(2)].into(), [DiskId(3)].into())
+            }
             3 => config.safeguards.suspect = [(MirrorId(4), Epoch(6))].into(),
             4 => {
                 config.placement.labels = [(NodeId(2), [("r".into(), "a".into())].into())].into();
                 config.placement.spreads = [(FS, "r".into())].into();
-                config.placement.moves = [(MirrorId(4), Move { from: DiskId(3), to: DiskId(2) })].into();
+                config.placement.moves = [(
+                    MirrorId(4),
+                    Move {
+                        from: DiskId(3),
+                        to: DiskId(2),
+                    },
+                )]
+                .into();
             }
             5 => {
-                config.revisions = Revisions { count: 9, cleared: [(DiskId(3), 8)].into() };
+                config.revisions = Revisions {
+                    count: 9,
+                    cleared: [(DiskId(3), 8)].into(),
+                };
                 config.pool.reserves = [(FS, 6)].into();
             }
             11 => {
-                let (access, standing, term) = (Access::Exclusive, Standing::Held, Term { boot: 9, process: None });
-                let tenancy = Tenancy { node: NodeId(2), dir: 7, user: "u".into(), access, standing, term };
-                config.snapshots.entry(FS).or_default().tenancies.grant(5, tenancy);
+                let (access, standing, term) = (
+                    Access::Exclusive,
+                    Standing::Held,
+                    Term {
+                        boot: 9,
+                        process: None,
+                    },
+                );
+                let tenancy = Tenancy {
+                    node: NodeId(2),
+                    dir: 7,
+                    user: "u".into(),
+                    access,
+                    standing,
+                    term,
+                };
+                config
+                    .snapshots
+                    .entry(FS)
+                    .or_default()
+                    .tenancies
+                    .grant(5, tenancy);
             }
             _ => {}
         }
-        let tagged = if level >= 4 { &golden[level..=level] } else { &[] };
-        assert_eq!(config.append_sections(Vec::new()).unwrap(), [&golden[..=level.min(3)], tagged].concat().concat());
+        let tagged = if level >= 4 {
+            &golden[level..=level]
+        } else {
+            &[]
+        };
+        assert_eq!(
+            config.append_sections(Vec::new()).unwrap(),
+            [&golden[..=level.min(3)], tagged].concat().concat()
+        );
         let machine = Machine::new(config.clone());
         let bytes = encode_machine(&machine).unwrap();
-        assert_eq!((bytes[1], decode_machine(&bytes).ok()), ((1 << level.min(4)) - 1, Some(machine)));
+        assert_eq!(
+            (bytes[1], decode_machine(&bytes).ok()),
+            ((1 << level.min(4)) - 1, Some(machine))
+        );
         config.level = config.level.next();
     }
     assert!(

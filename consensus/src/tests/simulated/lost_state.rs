@@ -10,7 +10,13 @@ async fn nodes_without_raft_state_rejoin() {
         world.forget(id).await;
         world.start(id);
         world.settled(3).await;
-        world.until("it votes again", |w| w.nodes.values().all(|node| node.quorums() == [(1..=3).map(NodeId).collect()])).await;
+        world
+            .until("it votes again", |w| {
+                w.nodes
+                    .values()
+                    .all(|node| node.quorums() == [(1..=3).map(NodeId).collect()])
+            })
+            .await;
     }
 }
 
@@ -25,10 +31,23 @@ async fn the_disks_continue_once_all_answer() {
         (2..=4).for_each(|id| world.start(id));
         assert_eq!(world.waits(2).await, Obstacle::Silent(vec!["n1".into()]));
         world.start(1);
-        world.until("n1 follows", |w| w.view(1).unwrap().epoch() > before.epoch).await;
+        world
+            .until("n1 follows", |w| w.view(1).unwrap().epoch() > before.epoch)
+            .await;
         world.settled(4).await;
-        assert!(world.nodes.values().all(|node| node.view().borrow().config.disks == before.disks));
-        world.until("no node reports it", |w| w.nodes.values().all(|node| node.findings().lost_state.is_none())).await;
+        assert!(
+            world
+                .nodes
+                .values()
+                .all(|node| node.view().borrow().config.disks == before.disks)
+        );
+        world
+            .until("no node reports it", |w| {
+                w.nodes
+                    .values()
+                    .all(|node| node.findings().lost_state.is_none())
+            })
+            .await;
     }
 }
 
@@ -43,7 +62,12 @@ async fn crashes_do_not_stop_a_new_log() {
         victims.clone().for_each(|id| world.kill(id, true));
         victims.for_each(|id| world.start(id));
         world.settled(3).await;
-        assert!(world.nodes.values().all(|node| node.view().borrow().config.disks == before.disks));
+        assert!(
+            world
+                .nodes
+                .values()
+                .all(|node| node.view().borrow().config.disks == before.disks)
+        );
     }
 }
 
@@ -51,20 +75,31 @@ async fn crashes_do_not_stop_a_new_log() {
 #[tokio::test(start_paused = true)]
 async fn old_stores_readmit_no_newer_disk() {
     let mut world = World::of(20, 3).await;
-    let backups = [(2, Arc::new(MemoryStore::with(world.stores[&2].load().unwrap()))), (3, world.backup(3).await)];
+    let backups = [
+        (
+            2,
+            Arc::new(MemoryStore::with(world.stores[&2].load().unwrap())),
+        ),
+        (3, world.backup(3).await),
+    ];
     for _ in 0..4 {
         world.backup(1).await;
     }
     world.keep_only_disks(&[1]).await;
     world.stores.extend(backups);
     (1..=3).for_each(|id| world.start(id));
-    assert_eq!(world.waits(1).await, Obstacle::Stores(vec!["n2".into(), "n3".into()]));
+    assert_eq!(
+        world.waits(1).await,
+        Obstacle::Stores(vec!["n2".into(), "n3".into()])
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restored_witness_reports_its_store() {
     let mut world = World::of(21, 3).await;
-    let witness = (1..=3).find(|id| world.nodes[id].leader() != Some(NodeId(*id))).unwrap();
+    let witness = (1..=3)
+        .find(|id| world.nodes[id].leader() != Some(NodeId(*id)))
+        .unwrap();
     let backup = Arc::new(MemoryStore::with(world.stores[&witness].load().unwrap()));
     world.kill(witness, true);
     world.settled(2).await;
@@ -74,8 +109,17 @@ async fn a_restored_witness_reports_its_store() {
     world.settled(2).await;
     world.stores.insert(witness, backup);
     world.start(witness);
-    let obstacle = |w: &World| w.nodes[&witness].findings().lost_state.map(|lost| lost.obstacle);
-    world.until("it reports its store", |w| obstacle(w) == Some(Obstacle::OldLog)).await;
+    let obstacle = |w: &World| {
+        w.nodes[&witness]
+            .findings()
+            .lost_state
+            .map(|lost| lost.obstacle)
+    };
+    world
+        .until("it reports its store", |w| {
+            obstacle(w) == Some(Obstacle::OldLog)
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,14 +129,22 @@ async fn two_survivors_report_each_other() {
         (1..=3).for_each(|id| world.kill(id, true));
         for id in 1..=2 {
             let store = &world.stores[&id];
-            store.save(crate::raft::refound::refound(&store.load().unwrap(), NodeId(id)).unwrap()).await.unwrap();
+            store
+                .save(crate::raft::refound::refound(&store.load().unwrap(), NodeId(id)).unwrap())
+                .await
+                .unwrap();
             world.start(id);
         }
         if has_third {
             world.start(3);
         }
         tokio::time::sleep(Duration::from_secs(15)).await;
-        assert_eq!([1, 2].map(|id| world.nodes[&id].findings().rival), [2, 1].map(|id| Some(NodeId(id))), "{}", world.dump());
+        assert_eq!(
+            [1, 2].map(|id| world.nodes[&id].findings().rival),
+            [2, 1].map(|id| Some(NodeId(id))),
+            "{}",
+            world.dump()
+        );
         world.kill(2, true);
         tokio::time::sleep(Duration::from_secs(12)).await;
         assert_eq!(world.nodes[&1].findings().rival, None);

@@ -2,37 +2,67 @@
 
 use super::*;
 
-/// The node that is cut off loses its lease before the others declare it dead, and comes back by itself.
+/// The node that is cut off loses its lease before the others declare it dead, and comes back by
+/// itself.
 async fn cut_and_heal(seed: u64, cut_leader: bool) {
     let world = World::of(seed, 3).await;
     let leader = world.leader().unwrap();
-    let alone = if cut_leader { leader } else { (1..=3).find(|n| *n != leader).unwrap() };
+    let alone = if cut_leader {
+        leader
+    } else {
+        (1..=3).find(|n| *n != leader).unwrap()
+    };
     let others: Vec<u32> = (1..=3).filter(|n| *n != alone).collect();
     let before = world.view(alone).unwrap();
     world.net.isolate(NodeId(alone), (1..=3).map(NodeId));
     let stuck = {
         let node = Arc::clone(&world.nodes[&alone]);
-        tokio::spawn(async move { node.propose(Command::TokenAdd { hash: [1; 32], expires_unix: 1 }).await })
+        tokio::spawn(async move {
+            node.propose(Command::TokenAdd {
+                hash: [1; 32],
+                expires_unix: 1,
+            })
+            .await
+        })
     };
     world
         .until("the others go on", |w| {
-            let declared = others.iter().any(|n| !w.view(*n).unwrap().config.up().contains(&NodeId(alone)));
-            assert!(!declared || !w.nodes[&alone].lease_valid(), "declared dead while it holds a lease");
-            others.iter().all(|n| w.view(*n).unwrap().config.up().len() == 2)
+            let declared = others
+                .iter()
+                .any(|n| !w.view(*n).unwrap().config.up().contains(&NodeId(alone)));
+            assert!(
+                !declared || !w.nodes[&alone].lease_valid(),
+                "declared dead while it holds a lease"
+            );
+            others
+                .iter()
+                .all(|n| w.view(*n).unwrap().config.up().len() == 2)
         })
         .await;
     let view = world.view(alone).unwrap();
-    assert_eq!((view.epoch(), view.member), (before.epoch(), true), "a minority agrees on nothing");
+    assert_eq!(
+        (view.epoch(), view.member),
+        (before.epoch(), true),
+        "a minority agrees on nothing"
+    );
     assert_eq!(stuck.await.unwrap(), Err(ProposeError::Unavailable));
     assert!(!world.nodes[&alone].lease_valid());
-    let added = world.nodes[&others[0]].propose(Command::TokenAdd { hash: [2; 32], expires_unix: 1 }).await;
+    let added = world.nodes[&others[0]]
+        .propose(Command::TokenAdd {
+            hash: [2; 32],
+            expires_unix: 1,
+        })
+        .await;
     assert_eq!(added, Ok(Applied::Ok));
     world.net.heal_all();
     world.settled(3).await;
     let after = world.view(alone).unwrap();
     assert!(after.member);
     let life = |v: &View| v.config.nodes[&NodeId(alone)].incarnation;
-    assert!(life(&after) > life(&before), "readmitted without a restart, as a new incarnation");
+    assert!(
+        life(&after) > life(&before),
+        "readmitted without a restart, as a new incarnation"
+    );
     assert!(after.config.tokens.contains_key(&[2; 32]));
 }
 
@@ -58,7 +88,13 @@ async fn a_leaders_minority_loses_its_leases() {
             world.net.cut(NodeId(leader), NodeId(*other));
             world.net.cut(NodeId(follower), NodeId(*other));
         }
-        world.until("the majority continues", |w| others.iter().all(|n| w.view(*n).unwrap().config.up().len() == 3)).await;
+        world
+            .until("the majority continues", |w| {
+                others
+                    .iter()
+                    .all(|n| w.view(*n).unwrap().config.up().len() == 3)
+            })
+            .await;
         world.net.heal_all();
         world.settled(5).await;
     }
@@ -71,7 +107,10 @@ async fn one_of_two_parted_followers_leaves() {
     let first = world.loses_only(b).await;
     world.net.cut_one_way(NodeId(b), NodeId(a));
     let second = world.loses_only(b).await;
-    assert!(second > first + Duration::from_secs(2), "a path that breaks again must work for longer: {first:?}, {second:?}");
+    assert!(
+        second > first + Duration::from_secs(2),
+        "a path that breaks again must work for longer: {first:?}, {second:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,5 +160,9 @@ async fn a_restart_brings_no_excluded_node_back() {
     world.kill(b, true);
     world.start(b);
     world.loses_only(b).await;
-    assert_eq!(world.view(leader).unwrap().epoch(), epoch.next(), "only its return begins an epoch");
+    assert_eq!(
+        world.view(leader).unwrap().epoch(),
+        epoch.next(),
+        "only its return begins an epoch"
+    );
 }

@@ -13,7 +13,8 @@ struct Scene {
 
 impl Systemd for Scene {
     fn show(&self, unit: &str) -> io::Result<Properties> {
-        let usual = format!("InvocationID=1\nInactiveExitTimestampMonotonic=1\nControlGroup=/{unit}");
+        let usual =
+            format!("InvocationID=1\nInactiveExitTimestampMonotonic=1\nControlGroup=/{unit}");
         Ok(service(&format!("{}\n{usual}", self.units.borrow()[unit])))
     }
 
@@ -35,13 +36,23 @@ impl Systemd for Scene {
 
 impl Scene {
     fn new() -> (Scene, Restarts) {
-        let scene = Scene { units: RefCell::default(), calls: RefCell::default() };
-        [DB, WEB].into_iter().for_each(|unit| scene.set(unit, "active"));
-        (scene, Restarts::new(vec!["*".to_owned().try_into().unwrap()]))
+        let scene = Scene {
+            units: RefCell::default(),
+            calls: RefCell::default(),
+        };
+        [DB, WEB]
+            .into_iter()
+            .for_each(|unit| scene.set(unit, "active"));
+        (
+            scene,
+            Restarts::new(vec!["*".to_owned().try_into().unwrap()]),
+        )
     }
 
     fn set(&self, unit: &str, state: &str) {
-        self.units.borrow_mut().insert(unit.into(), format!("ActiveState={state}"));
+        self.units
+            .borrow_mut()
+            .insert(unit.into(), format!("ActiveState={state}"));
     }
 
     /// Takes some steps at one time. Returns their calls.
@@ -53,19 +64,35 @@ impl Scene {
 
 fn seen(lost_at_s: u64, units: &[&str]) -> BlockedUnits {
     let lost_at = Duration::from_secs(lost_at_s);
-    BlockedUnits { lost_at, units: units.iter().map(|unit| (unit.to_string(), lost_at)).collect() }
+    BlockedUnits {
+        lost_at,
+        units: units
+            .iter()
+            .map(|unit| (unit.to_string(), lost_at))
+            .collect(),
+    }
 }
 
 #[test]
 fn starts_wait_for_all_old_processes() {
     let (scene, mut restarts) = Scene::new();
     restarts.add(seen(1, &[DB, WEB]));
-    assert_eq!(scene.run(&mut restarts, 1), ["kill /db.service", "kill /web.service"]);
+    assert_eq!(
+        scene.run(&mut restarts, 1),
+        ["kill /db.service", "kill /web.service"]
+    );
     scene.set(DB, "failed");
     assert!(scene.run(&mut restarts, 2).is_empty());
-    assert_eq!(scene.run(&mut restarts, 30), ["start db.service"], "a unit that hangs holds the others up only for a while");
+    assert_eq!(
+        scene.run(&mut restarts, 30),
+        ["start db.service"],
+        "a unit that hangs holds the others up only for a while"
+    );
     scene.set(WEB, "failed");
-    assert_eq!((scene.run(&mut restarts, 31), restarts.is_busy()), (vec!["start web.service".into()], false));
+    assert_eq!(
+        (scene.run(&mut restarts, 31), restarts.is_busy()),
+        (vec!["start web.service".into()], false)
+    );
 }
 
 #[test]
@@ -96,7 +123,10 @@ fn restarts_never_loop() {
         scene.run(&mut restarts, seconds).len()
     };
     assert_eq!([1, 2, 3].map(|seconds| count(1, seconds)), [1, 0, 0]);
-    assert_eq!([4, 5, 6, 7, 8, 9].map(|seconds| count(seconds, seconds)), [1, 1, 1, 1, 0, 0]);
+    assert_eq!(
+        [4, 5, 6, 7, 8, 9].map(|seconds| count(seconds, seconds)),
+        [1, 1, 1, 1, 0, 0]
+    );
     assert_eq!([count(9, 1000), count(1000, 1000)], [0, 1]);
 }
 
@@ -107,7 +137,10 @@ fn the_next_daemon_starts_killed_units() {
     scene.run(&mut restarts, 1);
     scene.set(DB, "failed\nControlGroup=");
     let (_, mut next) = Scene::new();
-    next.add(BlockedUnits { lost_at: Duration::ZERO, units: restarts.unfinished() });
+    next.add(BlockedUnits {
+        lost_at: Duration::ZERO,
+        units: restarts.unfinished(),
+    });
     assert_eq!(scene.run(&mut next, 5), ["start db.service"]);
     assert!(next.unfinished().is_empty());
 }

@@ -5,12 +5,20 @@ use crate::{FileSystem, FsError, Ino, Result};
 use cluster::BoxFuture;
 
 impl FileSystem {
-    /// Copies data between files, or within one file if the ranges do not overlap. Returns the number of bytes copied. That
-    /// is less than `len` only at the end of the source, or if an error follows a partial copy.
+    /// Copies data between files, or within one file if the ranges do not overlap. Returns the
+    /// number of bytes copied. That is less than `len` only at the end of the source, or if an
+    /// error follows a partial copy.
     ///
     /// # Errors
     /// `Invalid` if the ranges overlap, and those of `read` and `write`.
-    pub fn copy_range(&self, from: Ino, from_offset: u64, to: Ino, to_offset: u64, len: u64) -> BoxFuture<'_, Result<u64>> {
+    pub fn copy_range(
+        &self,
+        from: Ino,
+        from_offset: u64,
+        to: Ino,
+        to_offset: u64,
+        len: u64,
+    ) -> BoxFuture<'_, Result<u64>> {
         self.copy_range_with((from, from_offset), (to, to_offset), len, Terms::NONE)
     }
 
@@ -27,18 +35,28 @@ impl FileSystem {
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             let ((from, from_offset), (to, to_offset)) = (source, target);
-            let disjoint = from_offset.saturating_add(len) <= to_offset || to_offset.saturating_add(len) <= from_offset;
+            let disjoint = from_offset.saturating_add(len) <= to_offset
+                || to_offset.saturating_add(len) <= from_offset;
             if from == to && !disjoint {
                 return Err(FsError::Invalid("the ranges overlap"));
             }
             // Do not copy data that is appended to the source meanwhile, perhaps by this very copy.
-            let len = len.min(self.attributes(from).await?.size.saturating_sub(from_offset));
+            let len = len.min(
+                self.attributes(from)
+                    .await?
+                    .size
+                    .saturating_sub(from_offset),
+            );
             let parts = Parts::new(self.disk(), to, terms);
-            let terms = Terms { allowed: &|| parts.allowed(), ..terms };
+            let terms = Terms {
+                allowed: &|| parts.allowed(),
+                ..terms
+            };
             let mut copied = 0;
             while copied < len {
                 let at = from_offset.saturating_add(copied);
-                // From the second round on, copy whole blocks. These need not be copied byte by byte in memory.
+                // From the second round on, copy whole blocks. These need not be copied byte by
+                // byte in memory.
                 let want = (len - copied).min(CHUNK - at % BS);
                 let step = async {
                     let data = self.read(from, at, want as u32).await?;
@@ -46,14 +64,19 @@ impl FileSystem {
                         return Ok(0);
                     }
                     let at = At::Offset(to_offset.saturating_add(copied));
-                    let written = self.write_parts(to, at, &data.into_payload(), terms).await.some()?;
+                    let written = self
+                        .write_parts(to, at, &data.into_payload(), terms)
+                        .await
+                        .some()?;
                     parts.done();
                     Ok::<u64, FsError>(written.1)
                 };
                 match step.await {
                     Ok(0) => break,
                     Ok(written) => copied += written,
-                    Err(error) if copied == 0 || error == FsError::Disk(sld::DiskError::Lost) => return Err(error),
+                    Err(error) if copied == 0 || error == FsError::Disk(sld::DiskError::Lost) => {
+                        return Err(error);
+                    }
                     Err(_) => break,
                 }
             }

@@ -1,11 +1,14 @@
-//! Lets several nodes write one file at once. A large write sends its whole blocks to new places first, without the file's token.
-//! It takes the token only to *link* them, and to free the blocks that they replace.
+//! Lets several nodes write one file at once. A large write sends its whole blocks to new places
+//! first, without the file's token. It takes the token only to *link* them, and to free the blocks
+//! that they replace.
 //!
 //! Invariants:
-//! - The link is an ordinary operation. So it checks the file, the caller and the quotas, and readers see all of the write or none.
+//! - The link is an ordinary operation. So it checks the file, the caller and the quotas, and
+//!   readers see all of the write or none.
 //! - Early data is only a shortcut. If it cannot be sent or linked, the write takes the usual path.
 //!
-//! Excludes: what keeps the blocks safe until their link (`sld::EarlyData`), and the change of the tree (`put`).
+//! Excludes: what keeps the blocks safe until their link (`sld::EarlyData`), and the change of the
+//! tree (`put`).
 
 use super::{BS, Payload, blocks_of};
 use crate::store::extent::Run;
@@ -20,8 +23,8 @@ use std::num::NonZeroUsize;
 
 /// A shorter write would wait longer for the disks than its data holds up a hand-over.
 const EARLY_MIN: u64 = 256 << 10;
-/// So many writes go early after another node has changed the file, even while the token is here. Dirty data would keep the token
-/// from the others until it has crossed the network.
+/// So many writes go early after another node has changed the file, even while the token is here.
+/// Dirty data would keep the token from the others until it has crossed the network.
 const AFTER_A_CHANGE: u32 = 8;
 /// The same after the first write to a file that another node has open. That node may only read.
 const AFTER_A_GUESS: u32 = 2;
@@ -49,7 +52,8 @@ impl Default for SharedFiles {
     }
 }
 
-/// The whole blocks of one write, which are on the disks already. They are freed if this is dropped before their link.
+/// The whole blocks of one write, which are on the disks already. They are freed if this is dropped
+/// before their link.
 pub(super) struct Early {
     data: Box<dyn EarlyData>,
     /// The generation of the file that their tags name.
@@ -59,7 +63,8 @@ pub(super) struct Early {
 }
 
 impl Early {
-    /// Makes the blocks part of a transaction, and returns them. The caller must put them into the file's tree.
+    /// Makes the blocks part of a transaction, and returns them. The caller must put them into the
+    /// file's tree.
     ///
     /// # Errors
     /// `Again` if the blocks were meant for an earlier file with the same number.
@@ -70,7 +75,12 @@ impl Early {
         tx.links = Some(&*self.data);
         let mut next = self.first;
         let runs = self.data.extents().iter().map(|blocks| {
-            let run = Run { at: next, start: blocks.start, len: blocks.len, unwritten: false };
+            let run = Run {
+                at: next,
+                start: blocks.start,
+                len: blocks.len,
+                unwritten: false,
+            };
             next = run.end();
             run
         });
@@ -79,38 +89,98 @@ impl Early {
 }
 
 impl FileSystem {
-    /// Sends the whole blocks of a write to the disks, if other nodes write the file too. The write puts `len` bytes of the payload,
-    /// from `position` on, at `offset`.
-    pub(super) async fn send_early(&self, ino: Ino, offset: u64, payload: &Payload, position: u64, len: u64) -> Option<Early> {
+    /// Sends the whole blocks of a write to the disks, if other nodes write the file too. The write
+    /// puts `len` bytes of the payload, from `position` on, at `offset`.
+    pub(super) async fn send_early(
+        &self,
+        ino: Ino,
+        offset: u64,
+        payload: &Payload,
+        position: u64,
+        len: u64,
+    ) -> Option<Early> {
         if len < EARLY_MIN {
             return None;
         }
-        let known = *self.shared_files.0.lock().get(&ino).filter(|known| known.credit > 0)?;
+        let known = *self
+            .shared_files
+            .0
+            .lock()
+            .get(&ino)
+            .filter(|known| known.credit > 0)?;
         let (first, end) = (blocks_of(offset), offset.checked_add(len)? / BS);
-        // Another node waits for the last link, which must not queue behind this data. The next `fsync` reports any loss.
-        let _ = self.disk().flush_quietly(&[FlushTarget::Object(ino.object())]).await;
+        // Another node waits for the last link, which must not queue behind this data. The next
+        // `fsync` reports any loss.
+        let _ = self
+            .disk()
+            .flush_quietly(&[FlushTarget::Object(ino.object())])
+            .await;
         let blocks = payload.piece(position + (first * BS - offset), (end - first) * BS);
-        let data = self.disk().send_early(known.near, Tag { offset: first, ..known.tag }, blocks).await?;
-        if let Some((known, last)) = self.shared_files.0.lock().peek_mut(&ino).zip(data.extents().last()) {
+        let data = self
+            .disk()
+            .send_early(
+                known.near,
+                Tag {
+                    offset: first,
+                    ..known.tag
+                },
+                blocks,
+            )
+            .await?;
+        if let Some((known, last)) = self
+            .shared_files
+            .0
+            .lock()
+            .peek_mut(&ino)
+            .zip(data.extents().last())
+        {
             known.near = last.end();
         }
-        Some(Early { data, generation: known.generation, first })
+        Some(Early {
+            data,
+            generation: known.generation,
+            first,
+        })
     }
 
-    /// Learns from a write of `len` bytes whether other nodes write the file too. The write has found the version `found`. The
-    /// caller must hold the token exclusively.
+    /// Learns from a write of `len` bytes whether other nodes write the file too. The write has
+    /// found the version `found`. The caller must hold the token exclusively.
     pub(super) fn note_write(&self, inode: &Inode, found: u64, len: u64) {
-        let is_shared = (len >= EARLY_MIN).then(|| self.disk().open_elsewhere(inode.object()) == Some(true));
+        let is_shared =
+            (len >= EARLY_MIN).then(|| self.disk().open_elsewhere(inode.object()) == Some(true));
         let mut files = self.shared_files.0.lock();
-        match (is_shared, files.peek_mut(&inode.ino).filter(|known| known.generation == inode.generation)) {
+        match (
+            is_shared,
+            files
+                .peek_mut(&inode.ino)
+                .filter(|known| known.generation == inode.generation),
+        ) {
             (Some(false), _) => drop(files.pop(&inode.ino)),
             (_, Some(known)) => {
-                let is_changed = std::mem::replace(&mut known.data_version, inode.data_version) != found;
-                known.credit = if is_changed { AFTER_A_CHANGE } else { known.credit.saturating_sub(is_shared.is_some().into()) };
+                let is_changed =
+                    std::mem::replace(&mut known.data_version, inode.data_version) != found;
+                known.credit = if is_changed {
+                    AFTER_A_CHANGE
+                } else {
+                    known.credit.saturating_sub(is_shared.is_some().into())
+                };
             }
             (Some(true), None) => {
-                let (generation, data_version, tag) = (inode.generation, inode.data_version, inode.tag(Kind::Data, 0));
-                files.put(inode.ino, Known { generation, data_version, tag, credit: AFTER_A_GUESS, near: inode.ino.block() });
+                let (generation, data_version, tag) = (
+                    inode.generation,
+                    inode.data_version,
+                    inode.tag(Kind::Data, 0),
+                );
+                files.put(
+                    inode.ino,
+                    Known {
+                        generation,
+                        data_version,
+                        tag,
+                        credit: AFTER_A_GUESS,
+                        near: inode.ino.block(),
+                    },
+                );
             }
             (None, None) => {}
         }

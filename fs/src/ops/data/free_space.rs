@@ -1,4 +1,5 @@
-//! Checks whether a large reservation can fit before it starts. Otherwise it would take all free space and then fail.
+//! Checks whether a large reservation can fit before it starts. Otherwise it would take all free
+//! space and then fail.
 
 use super::{BS, blocks_of};
 use crate::{FileSystem, Ino, Result};

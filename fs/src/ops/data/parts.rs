@@ -1,4 +1,5 @@
-//! Lets a call that needs several operations continue after the node was cut off, unless its earlier parts may be lost.
+//! Lets a call that needs several operations continue after the node was cut off, unless its
+//! earlier parts may be lost.
 
 use super::{Allowed, Terms};
 use crate::Ino;
@@ -10,13 +11,19 @@ pub(crate) struct Parts<'a> {
     disk: &'a dyn Disk,
     ino: Ino,
     allowed: Allowed<'a>,
-    /// The disk's count of losses when the first part had its token, and whether that part is committed.
+    /// The disk's count of losses when the first part had its token, and whether that part is
+    /// committed.
     first: Mutex<(u64, bool)>,
 }
 
 impl<'a> Parts<'a> {
     pub(crate) fn new(disk: &'a dyn Disk, ino: Ino, terms: Terms<'a>) -> Self {
-        Parts { disk, ino, allowed: terms.allowed, first: Mutex::default() }
+        Parts {
+            disk,
+            ino,
+            allowed: terms.allowed,
+            first: Mutex::default(),
+        }
     }
 
     /// Takes the place of [`Terms::allowed`], which each part evaluates under its token.

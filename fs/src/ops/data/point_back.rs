@@ -1,11 +1,14 @@
-//! A restore's changes of a file's blocks. Neither needs lasting space. `docs/format.md` explains both.
+//! A restore's changes of a file's blocks. Neither needs lasting space. `docs/format.md` explains
+//! both.
 //!
 //! - The file *points back* at blocks that it has given up, and that a snapshot has kept in place.
-//! - Old contents *return* into blocks that the file has overwritten. The snapshot then reads them there, and its copy goes.
+//! - Old contents *return* into blocks that the file has overwritten. The snapshot then reads them
+//!   there, and its copy goes.
 //!
 //! Invariants:
 //! - The tags prove, under the token and after a flush, that a block has the old contents.
-//! - A record gives up a block before the file points to it. So a crash leaks the block, and the collector gives it a record again.
+//! - A record gives up a block before the file points to it. So a crash leaks the block, and the
+//!   collector gives it a record again.
 //! - A copy goes only after the returned contents are durable.
 //!
 //! Excludes: which blocks differ (`restore`), and later changes of returned blocks (`store::keep`).
@@ -31,70 +34,134 @@ async fn points_to(source: Source<'_>, inode: &Inode, record: &Record) -> Result
 }
 
 impl FileSystem {
-    /// Whether the blocks of a run still belong to a file, and have the contents that a snapshot sees. The tags must be current.
-    async fn is_intact(&self, inode: &Inode, run: &Run, history: Option<&History>, snapshot: &Snapshot) -> Result<bool> {
+    /// Whether the blocks of a run still belong to a file, and have the contents that a snapshot
+    /// sees. The tags must be current.
+    async fn is_intact(
+        &self,
+        inode: &Inode,
+        run: &Run,
+        history: Option<&History>,
+        snapshot: &Snapshot,
+    ) -> Result<bool> {
         let mut returned = match history {
-            Some(history) if inode.flags & RETURNED != 0 => history.overlapping(Source::disk(self.disk()), run.extent()).await?,
+            Some(history) if inode.flags & RETURNED != 0 => {
+                history
+                    .overlapping(Source::disk(self.disk()), run.extent())
+                    .await?
+            }
             _ => Vec::new(),
         };
-        returned.retain(|(_, record)| record.place == Place::Returned && record.serves(snapshot.number));
+        returned.retain(|(_, record)| {
+            record.place == Place::Returned && record.serves(snapshot.number)
+        });
         let tags = self.disk().dated_tags(run.extent()).await?;
         let is_intact = |(at, (tag, counter)): (u64, &(Tag, u64))| {
-            let is_marked = |record: &Record| record.covers(run.block(at)) && record.first == marked_for(inode.generation, *tag);
+            let is_marked = |record: &Record| {
+                record.covers(run.block(at)) && record.first == marked_for(inode.generation, *tag)
+            };
             (tag.kind, tag.owner, tag.offset) == (Kind::Data, inode.ino.0, at)
-                && (*counter <= snapshot.counter || returned.iter().any(|(_, record)| is_marked(record)))
+                && (*counter <= snapshot.counter
+                    || returned.iter().any(|(_, record)| is_marked(record)))
         };
         Ok(tags.len() == run.len as usize && (run.at..).zip(&tags).all(is_intact))
     }
 
-    /// Fills holes of a file with the runs that it has in a snapshot. Returns those that it cannot have.
-    pub(crate) async fn point_back(&self, ino: Ino, runs: &[Run], snapshot: &Snapshot) -> Result<Vec<Run>> {
-        self.again(|| self.try_point_back(ino, runs, snapshot)).await
+    /// Fills holes of a file with the runs that it has in a snapshot. Returns those that it cannot
+    /// have.
+    pub(crate) async fn point_back(
+        &self,
+        ino: Ino,
+        runs: &[Run],
+        snapshot: &Snapshot,
+    ) -> Result<Vec<Run>> {
+        self.again(|| self.try_point_back(ino, runs, snapshot))
+            .await
     }
 
-    async fn try_point_back(&self, ino: Ino, runs: &[Run], snapshot: &Snapshot) -> Result<Vec<Run>> {
-        let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+    async fn try_point_back(
+        &self,
+        ino: Ino,
+        runs: &[Run],
+        snapshot: &Snapshot,
+    ) -> Result<Vec<Run>> {
+        let mut work = self
+            .begin_for(
+                Duty::Bare,
+                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+            )
+            .await?;
         self.show_in_tags(ino).await?;
         let mut inode = self.load(work.tx.source(), ino).await?;
         check_file(&inode)?;
-        let (mut history, mut taken, mut refused) = (History::of(work.tx.source(), &inode).await?, Vec::new(), Vec::new());
+        let (mut history, mut taken, mut refused) = (
+            History::of(work.tx.source(), &inode).await?,
+            Vec::new(),
+            Vec::new(),
+        );
         for run in runs {
             let is_hole = inode.root().is_ok()
                 && inode.flags & RESIDUE == 0
                 && run.end() <= blocks_of(inode.size)
-                && extent::map(work.tx.source(), &inode, run.at, run.end()).await?.is_empty();
-            if is_hole && self.is_intact(&inode, run, history.as_ref(), snapshot).await? { &mut taken } else { &mut refused }
-                .push(*run);
+                && extent::map(work.tx.source(), &inode, run.at, run.end())
+                    .await?
+                    .is_empty();
+            if is_hole
+                && self
+                    .is_intact(&inode, run, history.as_ref(), snapshot)
+                    .await?
+            {
+                &mut taken
+            } else {
+                &mut refused
+            }
+            .push(*run);
         }
         if taken.is_empty() {
             return Ok(refused);
         }
-        // The next commit may add records, and reads the history from the disk for that. So these changes need a commit of their own.
+        // The next commit may add records, and reads the history from the disk for that. So these
+        // changes need a commit of their own.
         if let Some(history) = &mut history {
             for run in &taken {
                 history.release(&mut work.tx, run.extent()).await?;
             }
         }
-        let mut released = Vec::from_iter((0..work.tx.len()).map(|write| After::Block(work.tx.block_of(WriteId(write)))));
+        let mut released = Vec::from_iter(
+            (0..work.tx.len()).map(|write| After::Block(work.tx.block_of(WriteId(write)))),
+        );
         released.dedup();
         released.retain(|_| !planted::is(Bug::PointerBeforeRelease));
         let _held = work.commit().await?;
         let (mut tx, mut after) = (self.transaction(), Vec::new());
         for run in &taken {
             inode.blocks += u64::from(run.len);
-            after.extend(extent::replace(&mut tx, &mut inode, run.at, run.end(), &[*run], &released).await?);
+            after.extend(
+                extent::replace(&mut tx, &mut inode, run.at, run.end(), &[*run], &released).await?,
+            );
         }
         self.changed(&mut inode);
         inode.write(&mut tx, &after);
         tx.commit().await.map(|()| refused)
     }
 
-    /// Overwrites the blocks of a record with the contents of its copy, and marks them. Returns false unless the file points to them.
-    pub(crate) async fn return_contents(&self, ino: Ino, record: &Record, contents: &Bytes) -> Result<bool> {
-        self.again(|| self.try_return_contents(ino, record, contents)).await
+    /// Overwrites the blocks of a record with the contents of its copy, and marks them. Returns
+    /// false unless the file points to them.
+    pub(crate) async fn return_contents(
+        &self,
+        ino: Ino,
+        record: &Record,
+        contents: &Bytes,
+    ) -> Result<bool> {
+        self.again(|| self.try_return_contents(ino, record, contents))
+            .await
     }
 
-    async fn try_return_contents(&self, ino: Ino, record: &Record, contents: &Bytes) -> Result<bool> {
+    async fn try_return_contents(
+        &self,
+        ino: Ino,
+        record: &Record,
+        contents: &Bytes,
+    ) -> Result<bool> {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
         let mut tx = self.transaction();
         check_file(&inode)?;
@@ -106,7 +173,10 @@ impl FileSystem {
             len: record.blocks.len,
             object: inode.object(),
             content: Content::Data(contents.clone()),
-            tag: Tag { birth: mark(inode.generation, record.first), ..inode.tag(Kind::Data, record.offset) },
+            tag: Tag {
+                birth: mark(inode.generation, record.first),
+                ..inode.tag(Kind::Data, record.offset)
+            },
             class: WriteClass::OverwrittenData,
             after: Vec::new(),
         });
@@ -122,17 +192,32 @@ impl FileSystem {
     }
 
     async fn try_drop_copies(&self, ino: Ino, records: &[Record]) -> Result<()> {
-        let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self
+            .begin_for(
+                Duty::Bare,
+                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+            )
+            .await?;
         self.show_in_tags(ino).await?;
         let inode = self.load(work.tx.source(), ino).await?;
-        let Some(mut history) = History::of(work.tx.source(), &inode).await?.filter(|_| inode.flags & RETURNED != 0) else {
+        let Some(mut history) = History::of(work.tx.source(), &inode)
+            .await?
+            .filter(|_| inode.flags & RETURNED != 0)
+        else {
             return Ok(());
         };
         for record in records {
             let stored = history.overlapping(work.tx.source(), record.blocks).await?;
-            let Some((key, _)) = stored.into_iter().find(|(_, stored)| stored == record) else { continue };
-            let tags = self.disk().tags(record.blocks.start, record.blocks.len).await?;
-            let is_marked = |tag: &Tag| tag.kind == Kind::Data && marked_for(inode.generation, *tag) == record.first;
+            let Some((key, _)) = stored.into_iter().find(|(_, stored)| stored == record) else {
+                continue;
+            };
+            let tags = self
+                .disk()
+                .tags(record.blocks.start, record.blocks.len)
+                .await?;
+            let is_marked = |tag: &Tag| {
+                tag.kind == Kind::Data && marked_for(inode.generation, *tag) == record.first
+            };
             if tags.iter().all(is_marked) && points_to(work.tx.source(), &inode, record).await? {
                 history.drop_copy(&mut work.tx, key, record).await?;
             }

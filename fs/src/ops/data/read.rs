@@ -12,7 +12,8 @@ impl FileSystem {
     /// Reads up to `size` bytes. Returns fewer only at the end of the file.
     ///
     /// # Errors
-    /// `IsDirectory`; `Invalid` if the inode is another kind of non-file; `Stale`, `Corrupt`, those of the disk.
+    /// `IsDirectory`; `Invalid` if the inode is another kind of non-file; `Stale`, `Corrupt`, those
+    /// of the disk.
     pub fn read(&self, ino: Ino, offset: u64, size: u32) -> BoxFuture<'_, Result<FileData>> {
         Box::pin(async move {
             let (data, access) = self.again(|| self.read_data(ino, offset, size)).await?;
@@ -22,12 +23,22 @@ impl FileSystem {
     }
 
     /// Like `read`, but does not count as an access (`O_NOATIME`).
-    pub fn read_unnoticed(&self, ino: Ino, offset: u64, size: u32) -> BoxFuture<'_, Result<FileData>> {
+    pub fn read_unnoticed(
+        &self,
+        ino: Ino,
+        offset: u64,
+        size: u32,
+    ) -> BoxFuture<'_, Result<FileData>> {
         Box::pin(async move { Ok(self.again(|| self.read_data(ino, offset, size)).await?.0) })
     }
 
     /// Reads a file. Also returns the access that its access time must show, if any.
-    pub(super) async fn read_data(&self, ino: Ino, offset: u64, size: u32) -> Result<(FileData, Option<Access>)> {
+    pub(super) async fn read_data(
+        &self,
+        ino: Ino,
+        offset: u64,
+        size: u32,
+    ) -> Result<(FileData, Option<Access>)> {
         let (_tokens, inode) = self.load_to_read(ino).await?;
         check_file(&inode)?;
         let access = if size > 0 { self.access(&inode) } else { None };
@@ -39,7 +50,8 @@ impl FileSystem {
         Ok((data, access))
     }
 
-    /// Reads `offset..end` of a file, where `end` must not be beyond the end of the file. The caller must hold its token.
+    /// Reads `offset..end` of a file, where `end` must not be beyond the end of the file. The
+    /// caller must hold its token.
     pub(super) async fn contents(&self, inode: &Inode, offset: u64, end: u64) -> Result<FileData> {
         let mut data = FileData::new(inode.data_version);
         if offset >= end {
@@ -56,7 +68,9 @@ impl FileSystem {
         extent::check_places(self.disk(), inode, runs.iter().copied()).await?;
         let places: Vec<BlockNo> = written_blocks(&runs).collect();
         if let (0, Some(first), Some(parent)) = (offset, places.first(), inode.parents.first()) {
-            self.trees.read(Ino(parent.dir), inode.blocks, || self.disk().try_read(inode.object(), *first).is_none());
+            self.trees.read(Ino(parent.dir), inode.blocks, || {
+                self.disk().try_read(inode.object(), *first).is_none()
+            });
         }
         let blocks = match places.as_slice() {
             [] => Vec::new(),
@@ -79,11 +93,18 @@ impl FileSystem {
         Ok(data)
     }
 
-    /// Fetches blocks that a sequential reader will want next. Errors are ignored, because the real read will report them.
+    /// Fetches blocks that a sequential reader will want next. Errors are ignored, because the real
+    /// read will report them.
     async fn read_ahead(&self, inode: &Inode, offset: u64, end: u64) {
-        let Some((from, to)) = self.streams.advance(inode.ino.0, offset, end, inode.size) else { return };
-        if let Ok(runs) = extent::map(Source::disk(self.disk()), inode, from / BS, blocks_of(to)).await {
-            self.disk().read_ahead(&Vec::from_iter(written_blocks(&runs).map(|block| (inode.object(), block))));
+        let Some((from, to)) = self.streams.advance(inode.ino.0, offset, end, inode.size) else {
+            return;
+        };
+        if let Ok(runs) =
+            extent::map(Source::disk(self.disk()), inode, from / BS, blocks_of(to)).await
+        {
+            self.disk().read_ahead(&Vec::from_iter(
+                written_blocks(&runs).map(|block| (inode.object(), block)),
+            ));
         }
     }
 
@@ -102,7 +123,11 @@ impl FileSystem {
             return Err(FsError::NoAddress);
         }
         if let Body::Inline(_) = &inode.body {
-            return Ok(if what == Seek::Data { offset } else { inode.size });
+            return Ok(if what == Seek::Data {
+                offset
+            } else {
+                inode.size
+            });
         }
         let mut at = offset / BS;
         let source = Source::disk(self.disk());

@@ -3,7 +3,9 @@
 use super::beyond::is_in_the_way;
 use super::parts::Parts;
 use super::put::{grow, put, zero_within_block};
-use super::{Allocate, BS, CHUNK, FREE_MAX, Fill, RESERVE_CHUNK, Step, Terms, blocks_of, check_file};
+use super::{
+    Allocate, BS, CHUNK, FREE_MAX, Fill, RESERVE_CHUNK, Step, Terms, blocks_of, check_file,
+};
 use crate::store::extent::{self, RESIDUE};
 use crate::store::format::FILE_SIZE_MAX;
 use crate::store::inode::{APPEND_ONLY, Body, IMMUTABLE};
@@ -26,28 +28,45 @@ impl FileSystem {
     ///
     /// # Errors
     /// `Disk(Lost)` if the terms do not allow it, or no longer; and those of `truncate`.
-    pub fn truncate_with<'a>(&'a self, ino: Ino, size: u64, terms: Terms<'a>) -> BoxFuture<'a, Result<Attributes>> {
+    pub fn truncate_with<'a>(
+        &'a self,
+        ino: Ino,
+        size: u64,
+        terms: Terms<'a>,
+    ) -> BoxFuture<'a, Result<Attributes>> {
         Box::pin(async move {
             loop {
-                match self.again_if(terms.allowed, || self.try_truncate(ino, size, terms)).await? {
+                match self
+                    .again_if(terms.allowed, || self.try_truncate(ino, size, terms))
+                    .await?
+                {
                     Step::Done((attributes, true)) => return Ok(attributes),
                     Step::Done((attributes, false)) => {
                         self.free_tail(ino).await;
                         return Ok(attributes);
                     }
-                    Step::InTheWay(end) => self.again_if(terms.allowed, || self.hide(ino, end)).await?,
+                    Step::InTheWay(end) => {
+                        self.again_if(terms.allowed, || self.hide(ino, end)).await?
+                    }
                 }
             }
         })
     }
 
-    async fn try_truncate(&self, ino: Ino, size: u64, terms: Terms<'_>) -> Result<Step<(Attributes, bool)>> {
+    async fn try_truncate(
+        &self,
+        ino: Ino,
+        size: u64,
+        terms: Terms<'_>,
+    ) -> Result<Step<(Attributes, bool)>> {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
         check_file(&inode)?;
         if size > FILE_SIZE_MAX {
             return Err(FsError::TooLarge);
         }
-        if size > inode.size && is_in_the_way(Source::disk(self.disk()), &inode, blocks_of(size)).await? {
+        if size > inode.size
+            && is_in_the_way(Source::disk(self.disk()), &inode, blocks_of(size)).await?
+        {
             return Ok(Step::InTheWay(size));
         }
         terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
@@ -73,8 +92,12 @@ impl FileSystem {
         // Cut even if the size stays the same, because blocks may be reserved beyond the end.
         let from = blocks_of(size);
         let is_cheap = inode.root()?.level() == 0;
-        let done = if is_cheap || inode.flags & RESIDUE != 0 || extent::next(tx.source(), &inode, from).await?.is_some() {
-            self.truncate_range(&mut tx, &mut inode, from, u64::MAX).await?
+        let done = if is_cheap
+            || inode.flags & RESIDUE != 0
+            || extent::next(tx.source(), &inode, from).await?.is_some()
+        {
+            self.truncate_range(&mut tx, &mut inode, from, u64::MAX)
+                .await?
         } else {
             inode.write(&mut tx, &[]);
             true
@@ -83,12 +106,19 @@ impl FileSystem {
         Ok(Step::Done((inode.attributes(), done)))
     }
 
-    /// Reserves, zeroes or punches a range. The file grows to the end of the range unless `keep_size` is set. Punching
-    /// never changes the size.
+    /// Reserves, zeroes or punches a range. The file grows to the end of the range unless
+    /// `keep_size` is set. Punching never changes the size.
     ///
     /// # Errors
     /// Those of `write`; `Invalid` for an empty range.
-    pub fn allocate(&self, ino: Ino, what: Allocate, offset: u64, len: u64, keep_size: bool) -> BoxFuture<'_, Result<()>> {
+    pub fn allocate(
+        &self,
+        ino: Ino,
+        what: Allocate,
+        offset: u64,
+        len: u64,
+        keep_size: bool,
+    ) -> BoxFuture<'_, Result<()>> {
         self.allocate_with(ino, what, offset, len, keep_size, Terms::NONE)
     }
 
@@ -109,27 +139,47 @@ impl FileSystem {
             if len == 0 {
                 return Err(FsError::Invalid("an empty range"));
             }
-            let end = offset.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(FsError::TooLarge)?;
+            let end = offset
+                .checked_add(len)
+                .filter(|end| *end <= FILE_SIZE_MAX)
+                .ok_or(FsError::TooLarge)?;
             let fill = match what {
                 Allocate::Reserve => Fill::Reserve,
                 Allocate::Zero => Fill::Zeros,
                 Allocate::Punch => return self.punch(ino, offset, end, terms).await,
             };
-            if !self.again_if(terms.allowed, || self.may_fit(ino, offset, end)).await? {
+            if !self
+                .again_if(terms.allowed, || self.may_fit(ino, offset, end))
+                .await?
+            {
                 return Err(FsError::NoSpace);
             }
             let parts = Parts::new(self.disk(), ino, terms);
-            let terms = Terms { allowed: &|| parts.allowed(), ..terms };
+            let terms = Terms {
+                allowed: &|| parts.allowed(),
+                ..terms
+            };
             let mut at = offset;
             while at < end {
-                let most = if what == Allocate::Reserve { RESERVE_CHUNK } else { CHUNK };
+                let most = if what == Allocate::Reserve {
+                    RESERVE_CHUNK
+                } else {
+                    CHUNK
+                };
                 let to = end.min(at + (most - at % BS));
-                match self.again_if(terms.allowed, || self.try_allocate(ino, fill, at, to, keep_size, terms)).await? {
+                match self
+                    .again_if(terms.allowed, || {
+                        self.try_allocate(ino, fill, at, to, keep_size, terms)
+                    })
+                    .await?
+                {
                     Step::Done(()) => {
                         parts.done();
                         at = to;
                     }
-                    Step::InTheWay(end) => self.again_if(terms.allowed, || self.hide(ino, end)).await?,
+                    Step::InTheWay(end) => {
+                        self.again_if(terms.allowed, || self.hide(ino, end)).await?
+                    }
                 }
             }
             Ok(())
@@ -153,10 +203,19 @@ impl FileSystem {
             Fill::Reserve => to,
             _ => from,
         };
-        if to > inode.size && is_in_the_way(Source::disk(self.disk()), &inode, blocks_of(shown)).await? {
+        if to > inode.size
+            && is_in_the_way(Source::disk(self.disk()), &inode, blocks_of(shown)).await?
+        {
             return Ok(Step::InTheWay(shown));
         }
-        terms.apply(&mut inode, if matches!(fill, Fill::Reserve) { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
+        terms.apply(
+            &mut inode,
+            if matches!(fill, Fill::Reserve) {
+                IMMUTABLE
+            } else {
+                IMMUTABLE | APPEND_ONLY
+            },
+        )?;
         let mut tx = self.transaction();
         let after = put(&mut tx, &mut inode, from, to, fill, &[]).await?.after;
         // As on other file systems, the times change even if all blocks existed already.
@@ -171,17 +230,36 @@ impl FileSystem {
 
     async fn punch(&self, ino: Ino, offset: u64, end: u64, terms: Terms<'_>) -> Result<()> {
         let parts = Parts::new(self.disk(), ino, terms);
-        let terms = Terms { allowed: &|| parts.allowed(), ..terms };
-        let mut done = self.again_if(terms.allowed, || self.try_punch(ino, offset, end, true, terms)).await?;
+        let terms = Terms {
+            allowed: &|| parts.allowed(),
+            ..terms
+        };
+        let mut done = self
+            .again_if(terms.allowed, || {
+                self.try_punch(ino, offset, end, true, terms)
+            })
+            .await?;
         parts.done();
         while !done {
-            done = self.again_if(terms.allowed, || self.try_punch(ino, offset, end, false, terms)).await?;
+            done = self
+                .again_if(terms.allowed, || {
+                    self.try_punch(ino, offset, end, false, terms)
+                })
+                .await?;
         }
         Ok(())
     }
 
-    /// Punches a part of a range. With `edges_left`, also zeroes the partial blocks at its edges. Returns whether the range is done.
-    async fn try_punch(&self, ino: Ino, offset: u64, end: u64, edges_left: bool, terms: Terms<'_>) -> Result<bool> {
+    /// Punches a part of a range. With `edges_left`, also zeroes the partial blocks at its edges.
+    /// Returns whether the range is done.
+    async fn try_punch(
+        &self,
+        ino: Ino,
+        offset: u64,
+        end: u64,
+        edges_left: bool,
+        terms: Terms<'_>,
+    ) -> Result<bool> {
         let (_tokens, mut inode) = self.load_to_change(ino).await?;
         check_file(&inode)?;
         terms.apply(&mut inode, IMMUTABLE | APPEND_ONLY)?;
@@ -205,7 +283,8 @@ impl FileSystem {
                 zero_within_block(&mut tx, &inode, tail.start, tail.end).await?;
             }
         }
-        let (mut removed, done) = extent::remove(&mut tx, &mut inode, first, last.max(first), FREE_MAX, &[]).await?;
+        let (mut removed, done) =
+            extent::remove(&mut tx, &mut inode, first, last.max(first), FREE_MAX, &[]).await?;
         removed.after.push(After::DataOf(inode.object()));
         removed.write_and_free(&mut tx, &inode);
         tx.commit().await?;

@@ -1,7 +1,7 @@
 //! Keeps a file in order on the disks, although a program fills its holes at random.
 //!
-//! Each aligned MiB of such a file gets an aligned MiB of a mirror, its *window*. The blocks that the file already has there show
-//! where the window is. So nothing else is stored.
+//! Each aligned MiB of such a file gets an aligned MiB of a mirror, its *window*. The blocks that
+//! the file already has there show where the window is. So nothing else is stored.
 
 use super::{BS, blocks_of};
 use crate::Result;
@@ -15,7 +15,8 @@ use sld::{InWindow, RUN_MAX, RUN_MIN};
 const SIZE_MIN: u64 = 4 << 20;
 const WINDOW: u64 = RUN_MAX as u64;
 
-/// The place for `count` new blocks from the file's block `at` on. Returns `None` if the usual place keeps the file in order.
+/// The place for `count` new blocks from the file's block `at` on. Returns `None` if the usual
+/// place keeps the file in order.
 pub(super) async fn place(
     source: Source<'_>,
     inode: &Inode,
@@ -29,9 +30,16 @@ pub(super) async fn place(
     }
     let (first, offset) = (at - at % WINDOW, (at % WINDOW) as u32);
     let around = extent::map(source, inode, first.saturating_sub(1), first + WINDOW).await?;
-    let inside = || around.iter().filter_map(|run| run.clip(first, first + WINDOW));
+    let inside = || {
+        around
+            .iter()
+            .filter_map(|run| run.clip(first, first + WINDOW))
+    };
     if let Some(run) = inside().find(|run| u64::from(run.start.index) % WINDOW == run.at % WINDOW) {
-        return Ok(Some(InWindow::At(BlockNo::new(run.start.mirror, run.start.index - run.start.index % RUN_MAX + offset))));
+        return Ok(Some(InWindow::At(BlockNo::new(
+            run.start.mirror,
+            run.start.index - run.start.index % RUN_MAX + offset,
+        ))));
     }
     let is_stream = count >= RUN_MIN && offset == 0 && (at == 0 || !around.is_empty());
     Ok((inside().next().is_none() && !is_stream).then_some(InWindow::New(offset)))

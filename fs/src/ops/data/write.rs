@@ -23,32 +23,65 @@ struct Part<'a> {
 }
 
 impl FileSystem {
-    /// Writes a whole payload, and returns the offset at which it was written. With `kill`, clears set-user-id and
-    /// set-group-id as a write by a member of the file's group does.
+    /// Writes a whole payload, and returns the offset at which it was written. With `kill`, clears
+    /// set-user-id and set-group-id as a write by a member of the file's group does.
     ///
     /// # Errors
     /// `NoSpace` and `TooLarge` (a part of the payload may be written), and those of `read`.
-    pub fn write(&self, ino: Ino, at: At, payload: Payload, kill: bool) -> BoxFuture<'_, Result<u64>> {
+    pub fn write(
+        &self,
+        ino: Ino,
+        at: At,
+        payload: Payload,
+        kill: bool,
+    ) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
-            let written = self.write_parts(ino, at, &payload, Terms { kill, ..Terms::NONE }).await;
+            let written = self
+                .write_parts(
+                    ino,
+                    at,
+                    &payload,
+                    Terms {
+                        kill,
+                        ..Terms::NONE
+                    },
+                )
+                .await;
             written.rest.map_or(Ok(written.offset), Err)
         })
     }
 
-    /// Writes a payload as long as the terms allow it, and checks them before it commits each part. Returns the offset and
-    /// the number of bytes written. That is less than the whole payload if an error follows a partial write.
+    /// Writes a payload as long as the terms allow it, and checks them before it commits each part.
+    /// Returns the offset and the number of bytes written. That is less than the whole payload if
+    /// an error follows a partial write.
     ///
     /// # Errors
-    /// `Disk(Lost)` if the terms do not allow the write, or no longer. This holds even after a partial write, because the
-    /// written part may be lost. Those of `write` if nothing was written.
-    pub fn write_with<'a>(&'a self, ino: Ino, at: At, payload: Payload, terms: Terms<'a>) -> BoxFuture<'a, Result<(u64, u64)>> {
+    /// `Disk(Lost)` if the terms do not allow the write, or no longer. This holds even after a
+    /// partial write, because the written part may be lost. Those of `write` if nothing was
+    /// written.
+    pub fn write_with<'a>(
+        &'a self,
+        ino: Ino,
+        at: At,
+        payload: Payload,
+        terms: Terms<'a>,
+    ) -> BoxFuture<'a, Result<(u64, u64)>> {
         Box::pin(async move { self.write_parts(ino, at, &payload, terms).await.some() })
     }
 
     /// Writes a payload part by part.
-    pub(super) async fn write_parts(&self, ino: Ino, at: At, payload: &Payload, terms: Terms<'_>) -> Written {
+    pub(super) async fn write_parts(
+        &self,
+        ino: Ino,
+        at: At,
+        payload: &Payload,
+        terms: Terms<'_>,
+    ) -> Written {
         let parts = Parts::new(self.disk(), ino, terms);
-        let terms = Terms { allowed: &|| parts.allowed(), ..terms };
+        let terms = Terms {
+            allowed: &|| parts.allowed(),
+            ..terms
+        };
         let appends = at == At::End;
         let (mut at, mut done, mut began, mut most) = (at, 0, None, CHUNK);
         let mut lack = FsError::NoSpace;
@@ -60,11 +93,20 @@ impl FileSystem {
             };
             let len = (most - head).min(payload.len() - done);
             let early = match at {
-                At::Offset(offset) if !appends && !payload.has_twins() => self.send_early(ino, offset, payload, done, len).await,
+                At::Offset(offset) if !appends && !payload.has_twins() => {
+                    self.send_early(ino, offset, payload, done, len).await
+                }
                 _ => None,
             };
-            let part = Part { at, fill: Fill::Payload(payload, done), len, early: early.as_ref() };
-            let written = self.again_if(terms.allowed, || self.write_chunk(ino, part, terms)).await;
+            let part = Part {
+                at,
+                fill: Fill::Payload(payload, done),
+                len,
+                early: early.as_ref(),
+            };
+            let written = self
+                .again_if(terms.allowed, || self.write_chunk(ino, part, terms))
+                .await;
             if written.is_err() {
                 self.forget_shared(ino);
             }
@@ -78,14 +120,24 @@ impl FileSystem {
                     most = blocks_of(head + len) / 2 * BS;
                     continue;
                 }
-                Err(error) => return Written { offset: began.unwrap_or(0), count: done, rest: Some(error) },
+                Err(error) => {
+                    return Written {
+                        offset: began.unwrap_or(0),
+                        count: done,
+                        rest: Some(error),
+                    };
+                }
             };
             parts.done();
             began.get_or_insert(offset);
             done += len;
             if appends && most < CHUNK {
                 // Another node may have appended meanwhile, and the rest must go after that.
-                return Written { offset, count: done, rest: Some(lack) };
+                return Written {
+                    offset,
+                    count: done,
+                    rest: Some(lack),
+                };
             }
             at = match at {
                 At::Within(_) => At::Within(offset.saturating_add(len)),
@@ -93,7 +145,11 @@ impl FileSystem {
                 At::Offset(_) | At::End => At::Offset(offset.saturating_add(len)),
             };
         }
-        Written { offset: began.unwrap_or(0), count: done, rest: None }
+        Written {
+            offset: began.unwrap_or(0),
+            count: done,
+            rest: None,
+        }
     }
 
     async fn write_chunk(&self, ino: Ino, part: Part<'_>, terms: Terms<'_>) -> Result<u64> {
@@ -105,7 +161,17 @@ impl FileSystem {
         }
     }
 
-    async fn try_write(&self, ino: Ino, Part { at, fill, len, early }: Part<'_>, terms: Terms<'_>) -> Result<Step<u64>> {
+    async fn try_write(
+        &self,
+        ino: Ino,
+        Part {
+            at,
+            fill,
+            len,
+            early,
+        }: Part<'_>,
+        terms: Terms<'_>,
+    ) -> Result<Step<u64>> {
         self.disk().admit_to(ino.object()).await?;
         let _tokens = self.tokens(&[(ino.object(), Mode::Exclusive)]).await?;
         if !(terms.allowed)() {
@@ -118,7 +184,11 @@ impl FileSystem {
             At::End => (inode.size, inode.size.saturating_add(len)),
             At::Within(offset) => (offset, offset.saturating_add(len).min(inode.size)),
         };
-        inode.refuse_if(if offset == inode.size { IMMUTABLE } else { IMMUTABLE | APPEND_ONLY })?;
+        inode.refuse_if(if offset == inode.size {
+            IMMUTABLE
+        } else {
+            IMMUTABLE | APPEND_ONLY
+        })?;
         if offset >= end {
             return Ok(Step::Done(offset));
         }
@@ -126,7 +196,8 @@ impl FileSystem {
             return Err(FsError::TooLarge);
         }
         if end > inode.size
-            && let Some(upto) = in_the_way_of_write(Source::disk(self.disk()), &inode, offset, end).await?
+            && let Some(upto) =
+                in_the_way_of_write(Source::disk(self.disk()), &inode, offset, end).await?
         {
             return Ok(Step::InTheWay(upto));
         }
@@ -147,10 +218,25 @@ impl FileSystem {
         };
         let mut tx = self.transaction();
         let before = (inode.size, inode.mode, inode.flags);
-        let (found, early) = (inode.data_version, early.map_or(Ok(Vec::new()), |early| early.link(&mut tx, &inode))?);
-        let Put { mut after, is_overwrite, replaced, was_reserved } = put(&mut tx, &mut inode, offset, end, fill, &early).await?;
-        // A snapshot would keep the reserved blocks that early data replaces, and the file would take its space twice.
-        let must_stay = was_reserved && self.disk().snapshots().all.last().is_some_and(|newest| newest.number > inode.age.born);
+        let (found, early) = (
+            inode.data_version,
+            early.map_or(Ok(Vec::new()), |early| early.link(&mut tx, &inode))?,
+        );
+        let Put {
+            mut after,
+            is_overwrite,
+            replaced,
+            was_reserved,
+        } = put(&mut tx, &mut inode, offset, end, fill, &early).await?;
+        // A snapshot would keep the reserved blocks that early data replaces, and the file would
+        // take its space twice.
+        let must_stay = was_reserved
+            && self
+                .disk()
+                .snapshots()
+                .all
+                .last()
+                .is_some_and(|newest| newest.number > inode.age.born);
         if must_stay && !early.is_empty() {
             return Err(FsError::Again);
         }
@@ -164,7 +250,11 @@ impl FileSystem {
             tx.classify(written, WriteClass::Times);
         }
         powerless.free(&mut tx, &inode, written);
-        Removed { extents: replaced, after }.free(&mut tx, &inode, written);
+        Removed {
+            extents: replaced,
+            after,
+        }
+        .free(&mut tx, &inode, written);
         tx.commit().await?;
         if must_stay {
             self.forget_shared(ino);

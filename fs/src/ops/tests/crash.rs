@@ -1,8 +1,9 @@
-//! Crash states of short sequences of operations on names. They check the protocol on the real code.
+//! Crash states of short sequences of operations on names. They check the protocol on the real
+//! code.
 //!
 //! The tests mount each state that the edges allow. Then:
-//! - The names are those after some set of the operations. The set is closed under dependence (by name or by inode), and
-//!   contains all operations that were fully written or fsynced.
+//! - The names are those after some set of the operations. The set is closed under dependence (by
+//!   name or by inode), and contains all operations that were fully written or fsynced.
 //! - A listing shows the names that a lookup finds, and no entry reaches a reused inode.
 //! - No inode has fewer links than valid names.
 //! - fsck finds no damage. After the collector it finds nothing at all, and all names are the same.
@@ -44,10 +45,17 @@ enum Op {
 
 /// All operations on names in this many directories.
 fn all_ops(dirs: usize) -> Vec<Op> {
-    let slots: Vec<Slot> = (0..dirs).flat_map(|d| (0..2).map(move |n| (d, n))).collect();
+    let slots: Vec<Slot> = (0..dirs)
+        .flat_map(|d| (0..2).map(move |n| (d, n)))
+        .collect();
     let mut ops = Vec::new();
     if dirs > 2 {
-        ops.extend(slots.iter().filter(|s| s.0 < 2).flat_map(|s| [Op::Mkdir(*s), Op::Rmdir(*s), Op::Mkdir(*s)]));
+        ops.extend(
+            slots
+                .iter()
+                .filter(|s| s.0 < 2)
+                .flat_map(|s| [Op::Mkdir(*s), Op::Rmdir(*s), Op::Mkdir(*s)]),
+        );
         ops.extend([Op::Create((2, 0)), Op::Create((2, 1)), Op::Unlink((2, 0))]);
     }
     for a in &slots {
@@ -108,20 +116,29 @@ fn apply(names: &mut Names, op: Op, created: Option<(Ino, u64)>) {
 
 fn possible(names: &Names, dir2: Dir2, op: Op) -> bool {
     let is_dir = |slot: &Slot| dir2.is_some() && names.get(slot) == dir2.as_ref();
-    let there = |slot: &Slot| slot.0 < 2 || dir2.is_some_and(|d| names.iter().any(|(s, id)| s.0 < 2 && *id == d));
+    let there = |slot: &Slot| {
+        slot.0 < 2 || dir2.is_some_and(|d| names.iter().any(|(s, id)| s.0 < 2 && *id == d))
+    };
     match op {
         Op::Create(at) => there(&at) && !names.contains_key(&at),
         Op::Mkdir(at) => dir2.is_none() && !names.contains_key(&at),
         Op::Rmdir(at) => is_dir(&at) && names.keys().all(|slot| slot.0 < 2),
-        Op::Link(from, to) => names.contains_key(&from) && !is_dir(&from) && there(&to) && !names.contains_key(&to),
+        Op::Link(from, to) => {
+            names.contains_key(&from) && !is_dir(&from) && there(&to) && !names.contains_key(&to)
+        }
         Op::Unlink(at) => names.contains_key(&at) && !is_dir(&at),
         Op::Rename(from, to) | Op::Whiteout(from, to) => {
-            let kinds = if is_dir(&from) { to.0 < 2 && !names.contains_key(&to) } else { !is_dir(&to) };
+            let kinds = if is_dir(&from) {
+                to.0 < 2 && !names.contains_key(&to)
+            } else {
+                !is_dir(&to)
+            };
             names.contains_key(&from) && names.get(&from) != names.get(&to) && there(&to) && kinds
         }
         Op::Exchange(a, b) => {
             let below = |x: &Slot, y: &Slot| is_dir(x) && y.0 == 2;
-            let both = names.contains_key(&a) && names.contains_key(&b) && names.get(&a) != names.get(&b);
+            let both =
+                names.contains_key(&a) && names.contains_key(&b) && names.get(&a) != names.get(&b);
             both && !below(&a, &b) && !below(&b, &a)
         }
     }
@@ -134,7 +151,13 @@ fn reachable(mut names: Names, dir2: Dir2) -> Names {
     names
 }
 
-async fn perform(fs: &FileSystem, dirs: &[Ino], dir2: &mut Dir2, names: &mut Names, op: Op) -> Option<Done> {
+async fn perform(
+    fs: &FileSystem,
+    dirs: &[Ino],
+    dir2: &mut Dir2,
+    names: &mut Names,
+    op: Op,
+) -> Option<Done> {
     if !possible(names, *dir2, op) {
         return None;
     }
@@ -146,14 +169,20 @@ async fn perform(fs: &FileSystem, dirs: &[Ino], dir2: &mut Dir2, names: &mut Nam
     let slots = match op {
         Op::Create(at) => {
             let (dir, name) = name(at);
-            let made = fs.make(&ROOT, dir, name, NewNode::File, 0o644).await.unwrap();
+            let made = fs
+                .make(&ROOT, dir, name, NewNode::File, 0o644)
+                .await
+                .unwrap();
             created = Some((made.ino, made.generation));
             to_dir = at.0;
             vec![at]
         }
         Op::Mkdir(at) => {
             let (dir, name) = name(at);
-            let made = fs.make(&ROOT, dir, name, NewNode::Directory, 0o755).await.unwrap();
+            let made = fs
+                .make(&ROOT, dir, name, NewNode::Directory, 0o755)
+                .await
+                .unwrap();
             created = Some((made.ino, made.generation));
             *dir2 = created;
             vec![at]
@@ -182,10 +211,15 @@ async fn perform(fs: &FileSystem, dirs: &[Ino], dir2: &mut Dir2, names: &mut Nam
                 Op::Whiteout(..) => RenameFlags::Whiteout,
                 _ => RenameFlags::Replace,
             };
-            fs.rename(&ROOT, dir, old, new_dir, new, flags).await.unwrap();
+            fs.rename(&ROOT, dir, old, new_dir, new, flags)
+                .await
+                .unwrap();
             if flags == RenameFlags::Whiteout {
                 let whiteout = fs.lookup(dir, old).await.unwrap();
-                assert_eq!((whiteout.kind, whiteout.rdev, whiteout.nlink), (FileKind::CharDevice, 0, 1));
+                assert_eq!(
+                    (whiteout.kind, whiteout.rdev, whiteout.nlink),
+                    (FileKind::CharDevice, 0, 1)
+                );
                 created = Some((whiteout.ino, whiteout.generation));
             }
             if flags == RenameFlags::Exchange && from.0 == 2 {
@@ -195,12 +229,24 @@ async fn perform(fs: &FileSystem, dirs: &[Ino], dir2: &mut Dir2, names: &mut Nam
         }
     };
     apply(names, op, created);
-    let inodes = slots.iter().flat_map(|s| [before.get(s), names.get(s)]).flatten().copied().collect();
+    let inodes = slots
+        .iter()
+        .flat_map(|s| [before.get(s), names.get(s)])
+        .flatten()
+        .copied()
+        .collect();
     let within = dir2.filter(|_| to_dir == 2);
-    Some(Done { op, created, slots: slots.into_iter().collect(), inodes, within })
+    Some(Done {
+        op,
+        created,
+        slots: slots.into_iter().collect(),
+        inodes,
+        within,
+    })
 }
 
-/// Returns the names that are visible in a mounted crash state, after checking that listings and lookups agree.
+/// Returns the names that are visible in a mounted crash state, after checking that listings and
+/// lookups agree.
 async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -> String) -> Names {
     let mut names = Names::new();
     let mut counts: BTreeMap<Ino, (u32, u32)> = BTreeMap::new();
@@ -217,14 +263,21 @@ async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -
             }
             true
         };
-        fs.read_directory(dir, 2, &mut sink, Detail::Names).await.unwrap();
+        fs.read_directory(dir, 2, &mut sink, Detail::Names)
+            .await
+            .unwrap();
         for (n, name) in NAMES.iter().enumerate() {
             let found = match fs.lookup(dir, name).await {
                 Ok(found) => Some(found),
                 Err(FsError::NotFound) => None,
                 Err(error) => panic!("{error} at {}", context()),
             };
-            assert_eq!(listed.get(&n).copied(), found.map(|f| f.ino), "listed and looked up, {}", context());
+            assert_eq!(
+                listed.get(&n).copied(),
+                found.map(|f| f.ino),
+                "listed and looked up, {}",
+                context()
+            );
             if let Some(found) = found {
                 names.insert((d, n), (found.ino, found.generation));
                 let count = counts.entry(found.ino).or_insert((0, found.nlink));
@@ -233,7 +286,11 @@ async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -
         }
     }
     for (ino, (valid, links)) in counts {
-        assert!(links >= valid, "{ino} has {valid} names and {links} links, {}", context());
+        assert!(
+            links >= valid,
+            "{ino} has {valid} names and {links} links, {}",
+            context()
+        );
     }
     names
 }
@@ -241,14 +298,23 @@ async fn visible(fs: &FileSystem, dirs: &[Ino], dir2: Dir2, context: &dyn Fn() -
 fn depends(later: &Done, earlier: &Done) -> bool {
     !later.slots.is_disjoint(&earlier.slots)
         || !later.inodes.is_disjoint(&earlier.inodes)
-        || later.within.is_some_and(|dir| earlier.inodes.contains(&dir))
+        || later
+            .within
+            .is_some_and(|dir| earlier.inodes.contains(&dir))
 }
 
 /// Whether the names are those after a closed set of operations that contains the required ones.
-fn explained(start: &Names, done: &[Done], dir2: Dir2, required: &BTreeSet<usize>, names: &Names) -> bool {
+fn explained(
+    start: &Names,
+    done: &[Done],
+    dir2: Dir2,
+    required: &BTreeSet<usize>,
+    names: &Names,
+) -> bool {
     (0..1u32 << done.len()).any(|set| {
         let has = |i: usize| set >> i & 1 == 1;
-        let closed = (0..done.len()).all(|i| !has(i) || (0..i).all(|j| has(j) || !depends(&done[i], &done[j])));
+        let closed = (0..done.len())
+            .all(|i| !has(i) || (0..i).all(|j| has(j) || !depends(&done[i], &done[j])));
         if !closed || !required.iter().all(|i| has(*i)) {
             return false;
         }
@@ -273,8 +339,16 @@ struct Checker {
 }
 
 impl Checker {
-    /// Performs operations on an image, and checks the states that a crash can leave. Returns false if an operation is impossible.
-    async fn run(&mut self, base: &Image, dir2: Dir2, ops: &[Op], max_states: usize, phase: usize) -> bool {
+    /// Performs operations on an image, and checks the states that a crash can leave. Returns false
+    /// if an operation is impossible.
+    async fn run(
+        &mut self,
+        base: &Image,
+        dir2: Dir2,
+        ops: &[Op],
+        max_states: usize,
+        phase: usize,
+    ) -> bool {
         let disk = MemoryDisk::from_image(&SIZES, base.clone());
         let clock = {
             // Each incarnation of the node is later than the one before.
@@ -282,7 +356,9 @@ impl Checker {
             let offset = 1_000_000_000 * (phase as u64 + 1);
             Arc::new(move || Time::from_nanos(ticks().as_nanos() + offset)) as Clock
         };
-        let fs = FileSystem::mount(Arc::new(disk.clone()), clock).await.unwrap();
+        let fs = FileSystem::mount(Arc::new(disk.clone()), clock)
+            .await
+            .unwrap();
         let start = visible(&fs, &self.dirs, dir2, &|| "the start".to_owned()).await;
         let mut dir2 = dir2.filter(|d| start.values().any(|id| id == d));
         let mut names = start.clone();
@@ -295,30 +371,54 @@ impl Checker {
             done.push(performed);
         }
         // Without a crash, all names must be there.
-        assert_eq!(visible(&fs, &self.dirs, dir2, &|| format!("{ops:?}, nothing lost")).await, names);
+        assert_eq!(
+            visible(&fs, &self.dirs, dir2, &|| format!("{ops:?}, nothing lost")).await,
+            names
+        );
         let operations = disk.recorded();
         let graph = Graph::new(&operations);
         let states = match graph.all_closed(max_states) {
             Some(all) => all,
-            None => (0..max_states).map(|_| graph.random_closed(self.rng.next_u64())).collect(),
+            None => (0..max_states)
+                .map(|_| graph.random_closed(self.rng.next_u64()))
+                .collect(),
         };
-        // Simulate an fsync of the inode under each name. The closure of what it flushes must contain all operations on that name.
+        // Simulate an fsync of the inode under each name. The closure of what it flushes must
+        // contain all operations on that name.
         let mut synced = Vec::new();
         for slot in (0..3).flat_map(|d| (0..2).map(move |n| (d, n))) {
             if let Some((ino, _)) = names.get(&slot) {
-                let blocks: BTreeSet<BlockNo> = [ino.block()].into_iter().chain(fs.name_blocks(*ino)).collect();
-                let newest = graph.versions.iter().enumerate().filter(|(_, v)| blocks.contains(&v.block)).map(|(i, _)| i);
+                let blocks: BTreeSet<BlockNo> = [ino.block()]
+                    .into_iter()
+                    .chain(fs.name_blocks(*ino))
+                    .collect();
+                let newest = graph
+                    .versions
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, v)| blocks.contains(&v.block))
+                    .map(|(i, _)| i);
                 let state = graph.closure(newest);
-                let about: BTreeSet<usize> = (0..done.len()).filter(|i| done[*i].slots.contains(&slot)).collect();
+                let about: BTreeSet<usize> = (0..done.len())
+                    .filter(|i| done[*i].slots.contains(&slot))
+                    .collect();
                 synced.push((state, about));
             }
         }
-        for (state, required) in states.into_iter().map(|s| (s, BTreeSet::new())).chain(synced) {
+        for (state, required) in states
+            .into_iter()
+            .map(|s| (s, BTreeSet::new()))
+            .chain(synced)
+        {
             self.states += 1;
             let mut required = required;
             // Every operation that was fully written must be there.
             for number in 0..done.len() {
-                let mut versions = graph.versions.iter().enumerate().filter(|(_, v)| v.operation == number);
+                let mut versions = graph
+                    .versions
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, v)| v.operation == number);
                 if versions.clone().next().is_some() && versions.all(|(i, _)| state.contains(&i)) {
                     required.insert(number);
                 }
@@ -326,24 +426,51 @@ impl Checker {
             let image = graph.image(base, &state);
             let crashed = MemoryDisk::from_image(&SIZES, image.clone());
             let context = || format!("{done:#?}\nstate {state:?} of {:#?}", graph.versions.len());
-            let fs = FileSystem::mount(Arc::new(crashed.clone()), super::clock()).await.unwrap();
+            let fs = FileSystem::mount(Arc::new(crashed.clone()), super::clock())
+                .await
+                .unwrap();
             let shown = visible(&fs, &self.dirs, dir2, &context).await;
             assert!(
                 explained(&start, &done, dir2, &required, &shown),
-                "the names {shown:?} after {done:#?} from {start:?}, required {required:?}, are not those of any closed set"
+                "the names {shown:?} after {done:#?} from {start:?}, required {required:?}, are \
+                 not those of any closed set"
             );
             if self.rng.below(8) == 0 {
                 let report = fs.report().await;
                 assert!(report.is_sound(), "{:?}, {}", report.issues, context());
-                let dry = fs.collect(GcOptions { dry_run: true, ..GcOptions::default() }, &mut |_| true).await.unwrap();
-                assert_eq!(report.is_clean(), dry == GcReport { swept: dry.swept, blocks: dry.blocks, ..GcReport::default() });
-                // One round can uncover what the next one removes, such as the contents of a removed directory.
+                let dry = fs
+                    .collect(
+                        GcOptions {
+                            dry_run: true,
+                            ..GcOptions::default()
+                        },
+                        &mut |_| true,
+                    )
+                    .await
+                    .unwrap();
+                assert_eq!(
+                    report.is_clean(),
+                    dry == GcReport {
+                        swept: dry.swept,
+                        blocks: dry.blocks,
+                        ..GcReport::default()
+                    }
+                );
+                // One round can uncover what the next one removes, such as the contents of a
+                // removed directory.
                 for _ in 0..3 {
-                    fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
+                    fs.collect(GcOptions::default(), &mut |_| true)
+                        .await
+                        .unwrap();
                 }
                 let report = fs.report().await;
                 assert!(report.is_clean(), "{:?}, {}", report.issues, context());
-                assert_eq!(visible(&fs, &self.dirs, dir2, &context).await, shown, "names after the collector, {}", context());
+                assert_eq!(
+                    visible(&fs, &self.dirs, dir2, &context).await,
+                    shown,
+                    "names after the collector, {}",
+                    context()
+                );
             }
             if phase + 1 < self.phases && self.states < self.limit && self.rng.below(8) == 0 {
                 let ops = all_ops(self.count);
@@ -357,39 +484,56 @@ impl Checker {
     }
 }
 
-/// Number and length of further names in each directory. The cases: none; a root that grows at the second new name; a leaf
-/// that splits at the second or third one; several leaves.
+/// Number and length of further names in each directory. The cases: none; a root that grows at the
+/// second new name; a leaf that splits at the second or third one; several leaves.
 const FILLERS: [(usize, usize); 5] = [(0, 0), (8, 205), (16, 209), (16, 205), (30, 200)];
 
-/// Creates a file system with two directories and further names in each, and performs the operations in `start`.
+/// Creates a file system with two directories and further names in each, and performs the
+/// operations in `start`.
 async fn base((filler, len): (usize, usize), start: &[Op]) -> (Image, Vec<Ino>) {
     let fs = fresh(&SIZES).await;
     let mut dirs = Vec::new();
     for name in [b"A", b"B"] {
-        dirs.push(fs.make(&ROOT, fs.root(), name, NewNode::Directory, 0o755).await.unwrap().ino);
+        dirs.push(
+            fs.make(&ROOT, fs.root(), name, NewNode::Directory, 0o755)
+                .await
+                .unwrap()
+                .ino,
+        );
     }
     for dir in &dirs {
         for i in 0..filler {
             let name = format!("{i:0>len$}");
-            fs.make(&ROOT, *dir, name.as_bytes(), NewNode::File, 0o644).await.unwrap();
+            fs.make(&ROOT, *dir, name.as_bytes(), NewNode::File, 0o644)
+                .await
+                .unwrap();
         }
     }
     let mut names = Names::new();
     for op in start {
-        perform(&fs, &dirs, &mut None, &mut names, *op).await.unwrap();
+        perform(&fs, &dirs, &mut None, &mut names, *op)
+            .await
+            .unwrap();
     }
     (fs.memory().image(), dirs)
 }
 
 fn budget(default: usize) -> usize {
-    std::env::var("PULSAR_CRASH_STATES").ok().and_then(|v| v.parse().ok()).unwrap_or(default)
+    std::env::var("PULSAR_CRASH_STATES")
+        .ok()
+        .and_then(|v| v.parse().ok())
+        .unwrap_or(default)
 }
 
 const STARTS: [&[Op]; 4] = [
     &[],
     &[Op::Create((0, 0))],
     &[Op::Create((0, 0)), Op::Create((1, 1))],
-    &[Op::Create((0, 0)), Op::Link((0, 0), (0, 1)), Op::Create((1, 0))],
+    &[
+        Op::Create((0, 0)),
+        Op::Link((0, 0), (0, 1)),
+        Op::Create((1, 0)),
+    ],
 ];
 
 #[tokio::test]
@@ -398,8 +542,14 @@ async fn crashes_during_two_operations_are_legal() {
     for filler in FILLERS {
         for start in STARTS {
             let (image, dirs) = base(filler, start).await;
-            let mut checker =
-                Checker { states: 0, dirs, count: 2, rng: Prng::new(filler.0 as u64 + 7), phases: 1, limit: budget(200) };
+            let mut checker = Checker {
+                states: 0,
+                dirs,
+                count: 2,
+                rng: Prng::new(filler.0 as u64 + 7),
+                phases: 1,
+                limit: budget(200),
+            };
             // This order lets a small budget sample evenly.
             for round in 0..ops.len() {
                 for (number, first) in ops.iter().enumerate() {
@@ -419,7 +569,14 @@ async fn random_sequences(count: usize, states: usize) {
     for (filler, seed) in FILLERS.into_iter().zip(1..) {
         for start in STARTS {
             let (image, dirs) = base(filler, start).await;
-            let mut checker = Checker { states: 0, dirs, count, rng: Prng::new(seed), phases: 3, limit: budget(states) };
+            let mut checker = Checker {
+                states: 0,
+                dirs,
+                count,
+                rng: Prng::new(seed),
+                phases: 3,
+                limit: budget(states),
+            };
             while checker.states < checker.limit {
                 let length = 3 + checker.rng.below(2) as usize;
                 let mut sequence = Vec::new();
@@ -462,81 +619,156 @@ async fn crashes_keep_directory_changes_legal() {
 async fn known_counterexamples_never_happen() {
     let (a, b, c) = ((0, 0), (0, 1), (1, 1));
     let cases: &[&[Op]] = &[
-        &[Op::Create(a), Op::Link(a, c), Op::Unlink(a), Op::Rename(c, a)],
+        &[
+            Op::Create(a),
+            Op::Link(a, c),
+            Op::Unlink(a),
+            Op::Rename(c, a),
+        ],
         &[Op::Create(a), Op::Rename(a, b)],
         &[Op::Create(a), Op::Rename(a, b), Op::Create(a)],
         &[Op::Create(a), Op::Link(a, c), Op::Unlink(a)],
-        &[Op::Create(a), Op::Create(b), Op::Link(a, c), Op::Rename(b, a)],
+        &[
+            Op::Create(a),
+            Op::Create(b),
+            Op::Link(a, c),
+            Op::Rename(b, a),
+        ],
         &[Op::Create(a), Op::Link(a, c)],
         &[Op::Create(a), Op::Unlink(a), Op::Create(a), Op::Create(b)],
-        &[Op::Create(a), Op::Create(b), Op::Link(b, c), Op::Rename(a, b), Op::Unlink(c)],
+        &[
+            Op::Create(a),
+            Op::Create(b),
+            Op::Link(b, c),
+            Op::Rename(a, b),
+            Op::Unlink(c),
+        ],
     ];
     for filler in FILLERS {
         let (image, dirs) = base(filler, &[]).await;
         for case in cases {
-            let mut checker =
-                Checker { states: 0, dirs: dirs.clone(), count: 2, rng: Prng::new(5), phases: 2, limit: budget(200) };
+            let mut checker = Checker {
+                states: 0,
+                dirs: dirs.clone(),
+                count: 2,
+                rng: Prng::new(5),
+                phases: 2,
+                limit: budget(200),
+            };
             assert!(checker.run(&image, None, case, 100, 0).await);
         }
     }
 }
 
-/// A rename swaps two directories with different parents. In every crash state, both names are old or both are new. `..`,
-/// the contents of the directories and later operations agree with the names.
+/// A rename swaps two directories with different parents. In every crash state, both names are old
+/// or both are new. `..`, the contents of the directories and later operations agree with the
+/// names.
 #[tokio::test]
 async fn crashes_never_split_an_exchange() {
     for filler in FILLERS {
         let (image, dirs) = base(filler, &[]).await;
         let disk = MemoryDisk::from_image(&SIZES, image);
-        let fs = FileSystem::mount(Arc::new(disk.clone()), clock()).await.unwrap();
+        let fs = FileSystem::mount(Arc::new(disk.clone()), clock())
+            .await
+            .unwrap();
         let mut inner = Vec::new();
         for (dir, name) in dirs.iter().zip(NAMES) {
-            let made = fs.make(&ROOT, *dir, name, NewNode::Directory, 0o755).await.unwrap().ino;
-            fs.make(&ROOT, made, b"file", NewNode::File, 0o644).await.unwrap();
+            let made = fs
+                .make(&ROOT, *dir, name, NewNode::Directory, 0o755)
+                .await
+                .unwrap()
+                .ino;
+            fs.make(&ROOT, made, b"file", NewNode::File, 0o644)
+                .await
+                .unwrap();
             inner.push(made);
         }
         let base = disk.image();
         disk.record();
-        fs.rename(&ROOT, dirs[0], NAMES[0], dirs[1], NAMES[1], RenameFlags::Exchange).await.unwrap();
+        fs.rename(
+            &ROOT,
+            dirs[0],
+            NAMES[0],
+            dirs[1],
+            NAMES[1],
+            RenameFlags::Exchange,
+        )
+        .await
+        .unwrap();
         let graph = Graph::new(&disk.recorded());
         let states = match graph.all_closed(budget(400)) {
             Some(all) => all,
-            None => (0..budget(400)).map(|seed| graph.random_closed(seed as u64)).collect(),
+            None => (0..budget(400))
+                .map(|seed| graph.random_closed(seed as u64))
+                .collect(),
         };
         let mut seen = BTreeSet::new();
         for state in states {
             let crashed = MemoryDisk::from_image(&SIZES, graph.image(&base, &state));
-            let fs = FileSystem::mount(Arc::new(crashed.clone()), clock()).await.unwrap();
-            let found = [fs.lookup(dirs[0], NAMES[0]).await.unwrap().ino, fs.lookup(dirs[1], NAMES[1]).await.unwrap().ino];
+            let fs = FileSystem::mount(Arc::new(crashed.clone()), clock())
+                .await
+                .unwrap();
+            let found = [
+                fs.lookup(dirs[0], NAMES[0]).await.unwrap().ino,
+                fs.lookup(dirs[1], NAMES[1]).await.unwrap().ino,
+            ];
             let exchanged = found == [inner[1], inner[0]];
-            assert!(exchanged || found == [inner[0], inner[1]], "{found:?} of {inner:?}, state {state:?}");
+            assert!(
+                exchanged || found == [inner[0], inner[1]],
+                "{found:?} of {inner:?}, state {state:?}"
+            );
             seen.insert(exchanged);
             for (dir, sub) in dirs.iter().zip(found) {
-                assert_eq!(fs.lookup(sub, b"..").await.unwrap().ino, *dir, "state {state:?}");
+                assert_eq!(
+                    fs.lookup(sub, b"..").await.unwrap().ino,
+                    *dir,
+                    "state {state:?}"
+                );
                 assert!(fs.lookup(sub, b"file").await.is_ok());
                 // Neither directory can move below itself, wherever it is.
                 let name = NAMES[usize::from(*dir == dirs[1])];
-                let below = fs.rename(&ROOT, *dir, name, sub, b"x", RenameFlags::Replace).await;
+                let below = fs
+                    .rename(&ROOT, *dir, name, sub, b"x", RenameFlags::Replace)
+                    .await;
                 assert!(matches!(below, Err(FsError::Invalid(_))), "state {state:?}");
             }
             let report = fs.report().await;
             assert!(report.is_sound(), "{:?}, state {state:?}", report.issues);
-            // Leftovers of the exchange must not disturb later operations, so half of the states continue without the collector.
+            // Leftovers of the exchange must not disturb later operations, so half of the states
+            // continue without the collector.
             if state.len() % 2 == 0 {
                 for _ in 0..3 {
-                    fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
+                    fs.collect(GcOptions::default(), &mut |_| true)
+                        .await
+                        .unwrap();
                 }
                 let report = fs.report().await;
                 assert!(report.is_clean(), "{:?}, state {state:?}", report.issues);
             }
-            fs.rename(&ROOT, dirs[0], NAMES[0], dirs[1], b"moved", RenameFlags::Replace).await.unwrap();
+            fs.rename(
+                &ROOT,
+                dirs[0],
+                NAMES[0],
+                dirs[1],
+                b"moved",
+                RenameFlags::Replace,
+            )
+            .await
+            .unwrap();
             assert_eq!(fs.lookup(found[0], b"..").await.unwrap().ino, dirs[1]);
             for (name, sub) in [(&b"moved"[..], found[0]), (NAMES[1], found[1])] {
                 fs.unlink(&ROOT, sub, b"file").await.unwrap();
                 fs.rmdir(&ROOT, dirs[1], name).await.unwrap();
                 assert_eq!(
-                    fs.make(&ROOT, sub, b"y", NewNode::File, 0o644).await.err().map(|e| e.errno()),
-                    fs.attributes(sub).await.err().map(|e| e.errno()).or(Some(2))
+                    fs.make(&ROOT, sub, b"y", NewNode::File, 0o644)
+                        .await
+                        .err()
+                        .map(|e| e.errno()),
+                    fs.attributes(sub)
+                        .await
+                        .err()
+                        .map(|e| e.errno())
+                        .or(Some(2))
                 );
             }
         }

@@ -1,7 +1,9 @@
-//! A tree node: a slotted area of bytes, searched in place without parsing. `format` describes the layout.
+//! A tree node: a slotted area of bytes, searched in place without parsing. `format` describes the
+//! layout.
 //!
-//! Invariants: slots do not overlap the heap; keys ascend; every value lies within the heap. They hold for nodes that this
-//! code has made. If a node from disk breaks them, `decode` or `value` returns `None`, and nothing panics.
+//! Invariants: slots do not overlap the heap; keys ascend; every value lies within the heap. They
+//! hold for nodes that this code has made. If a node from disk breaks them, `decode` or `value`
+//! returns `None`, and nothing panics.
 
 use crate::store::format::{get_u16, get_u64, put_u16, put_u64};
 use bytes::Bytes;
@@ -10,7 +12,8 @@ use std::ops::Range;
 const HEADER: usize = 16;
 const SLOT: usize = 12;
 
-/// Maximum length of a value. Three such values, with their slots, fit in the smallest node that can be split.
+/// Maximum length of a value. Three such values, with their slots, fit in the smallest node that
+/// can be split.
 pub const VALUE_MAX: usize = 1280;
 
 /// A tree node.
@@ -25,14 +28,22 @@ impl Node {
         let mut bytes = vec![0; len];
         bytes[0] = level;
         put_u16(&mut bytes, 4, len as u16);
-        Node { bytes: Bytes::from(bytes) }
+        Node {
+            bytes: Bytes::from(bytes),
+        }
     }
 
     /// Decodes a node. Returns `None` if the header is impossible.
     pub fn decode(bytes: Bytes) -> Option<Node> {
         let node = Node { bytes };
-        let (count, heap, live) = (node.len(), node.heap(), usize::from(get_u16(&node.bytes, 6)));
-        let fits = HEADER + count * SLOT <= heap && heap <= node.bytes.len() && live <= node.bytes.len() - heap;
+        let (count, heap, live) = (
+            node.len(),
+            node.heap(),
+            usize::from(get_u16(&node.bytes, 6)),
+        );
+        let fits = HEADER + count * SLOT <= heap
+            && heap <= node.bytes.len()
+            && live <= node.bytes.len() - heap;
         fits.then_some(node)
     }
 
@@ -80,11 +91,15 @@ impl Node {
             return None;
         }
         let slot = HEADER + index * SLOT;
-        let (at, len) = (usize::from(get_u16(&self.bytes, slot + 8)), usize::from(get_u16(&self.bytes, slot + 10)));
+        let (at, len) = (
+            usize::from(get_u16(&self.bytes, slot + 8)),
+            usize::from(get_u16(&self.bytes, slot + 10)),
+        );
         (at >= self.heap() && at + len <= self.bytes.len()).then_some(at..at + len)
     }
 
-    /// Searches for a key. Returns its position, or as an error the position where it would be inserted.
+    /// Searches for a key. Returns its position, or as an error the position where it would be
+    /// inserted.
     pub fn search(&self, key: u64) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -98,13 +113,15 @@ impl Node {
         Err(low)
     }
 
-    /// Whether a value of `len` bytes fits for a key. It replaces the key's current value, if there is one.
+    /// Whether a value of `len` bytes fits for a key. It replaces the key's current value, if there
+    /// is one.
     pub fn fits(&self, key: u64, len: usize) -> bool {
         let slots_end = HEADER + self.len() * SLOT;
         if slots_end + SLOT + len <= self.heap() {
             return true;
         }
-        // `insert` may have to compact the node. A damaged header can understate the live bytes, so only the slots count.
+        // `insert` may have to compact the node. A damaged header can understate the live bytes, so
+        // only the slots count.
         let len_of = |index| self.span(index).map_or(0, |span| span.len());
         let used = slots_end + (0..self.len()).map(len_of).sum::<usize>();
         match self.search(key) {
@@ -123,7 +140,11 @@ impl Node {
     /// # Panics
     /// If the value does not fit.
     pub fn insert(&mut self, key: u64, value: &[u8]) {
-        assert!(self.fits(key, value.len()), "a value of {} bytes does not fit", value.len());
+        assert!(
+            self.fits(key, value.len()),
+            "a value of {} bytes does not fit",
+            value.len()
+        );
         if let Ok(index) = self.search(key)
             && let Some(old) = self.value(index)
             && old.len() == value.len()
@@ -157,7 +178,9 @@ impl Node {
 
     /// Removes a key. Returns false if it is not there.
     pub fn remove(&mut self, key: u64) -> bool {
-        let Ok(index) = self.search(key) else { return false };
+        let Ok(index) = self.search(key) else {
+            return false;
+        };
         let (count, len) = (self.len(), self.value(index).map_or(0, |v| v.len()));
         self.edit(|bytes| {
             let slot = HEADER + index * SLOT;
@@ -176,7 +199,10 @@ impl Node {
         if index >= count {
             return false;
         }
-        let len: usize = (index..count).filter_map(|i| self.value(i)).map(|v| v.len()).sum();
+        let len: usize = (index..count)
+            .filter_map(|i| self.value(i))
+            .map(|v| v.len())
+            .sum();
         self.edit(|bytes| {
             put_u16(bytes, 2, index as u16);
             let live = get_u16(bytes, 6).saturating_sub(len as u16);
@@ -226,7 +252,8 @@ impl Node {
         node
     }
 
-    /// Position at which to split the node, so that both halves take about the same number of bytes. It is between 1 and `len - 1`.
+    /// Position at which to split the node, so that both halves take about the same number of
+    /// bytes. It is between 1 and `len - 1`.
     pub fn middle(&self) -> usize {
         let (mut sum, half) = (0, self.used() / 2);
         for index in 0..self.len() {
@@ -243,7 +270,9 @@ impl Node {
     }
 
     fn edit(&mut self, change: impl FnOnce(&mut [u8])) {
-        let mut bytes = std::mem::take(&mut self.bytes).try_into_mut().unwrap_or_else(|shared| shared[..].into());
+        let mut bytes = std::mem::take(&mut self.bytes)
+            .try_into_mut()
+            .unwrap_or_else(|shared| shared[..].into());
         change(&mut bytes);
         self.bytes = bytes.freeze();
     }

@@ -10,11 +10,18 @@ use sld::testing::MemoryDisk;
 use std::collections::BTreeMap;
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 async fn new_inode(disk: &MemoryDisk, mode: u32) -> Inode {
-    let block = disk.alloc(sld::Use::Meta, Some(BlockNo::new(MirrorId(1), 5)), 1).await.unwrap().start;
+    let block = disk
+        .alloc(sld::Use::Meta, Some(BlockNo::new(MirrorId(1), 5)), 1)
+        .await
+        .unwrap()
+        .start;
     let mut inode = Inode::new(Ino(block.pack()), 5, mode, 0, 0, Time::default());
     inode.make_tree();
     let mut tx = Transaction::new(disk);
@@ -27,13 +34,26 @@ async fn check(disk: &MemoryDisk, inode: &Inode, model: &BTreeMap<u64, Vec<u8>>)
     let source = Source::disk(disk);
     let all = range(source, inode, 0, usize::MAX).await.unwrap();
     assert_eq!(
-        all.iter().map(|(k, v)| (*k, v.to_vec())).collect::<Vec<_>>(),
-        model.iter().map(|(k, v)| (*k, v.clone())).collect::<Vec<_>>()
+        all.iter()
+            .map(|(k, v)| (*k, v.to_vec()))
+            .collect::<Vec<_>>(),
+        model
+            .iter()
+            .map(|(k, v)| (*k, v.clone()))
+            .collect::<Vec<_>>()
     );
     let nodes = blocks(source, inode, usize::MAX).await.unwrap();
     assert_eq!(inode.blocks, nodes.len() as u64);
-    let owned = disk.image().values().filter(|(tag, _)| tag.owner == inode.ino.0 && tag.kind != Kind::Inode).count();
-    assert_eq!(owned, nodes.len(), "the tree's blocks must match the blocks tagged as its own");
+    let owned = disk
+        .image()
+        .values()
+        .filter(|(tag, _)| tag.owner == inode.ino.0 && tag.kind != Kind::Inode)
+        .count();
+    assert_eq!(
+        owned,
+        nodes.len(),
+        "the tree's blocks must match the blocks tagged as its own"
+    );
 }
 
 #[derive(Clone, Debug)]
@@ -66,13 +86,18 @@ fn run(steps: Vec<Step>) {
                 Step::Insert(key, len) => {
                     let value = vec![key as u8; len];
                     let mut tx = Transaction::new(&disk);
-                    insert(&mut tx, &mut inode, key, &value, 0, &[]).await.unwrap();
+                    insert(&mut tx, &mut inode, key, &value, 0, &[])
+                        .await
+                        .unwrap();
                     tx.commit().await.unwrap();
                     model.insert(key, value);
                 }
                 Step::Remove(key) => {
                     let mut tx = Transaction::new(&disk);
-                    let was = remove(&mut tx, &mut inode, key, &[]).await.unwrap().is_some();
+                    let was = remove(&mut tx, &mut inode, key, &[])
+                        .await
+                        .unwrap()
+                        .is_some();
                     inode.write(&mut tx, &[]);
                     tx.commit().await.unwrap();
                     assert_eq!(model.remove(&key).is_some(), was);
@@ -80,7 +105,10 @@ fn run(steps: Vec<Step>) {
                 Step::RemoveRange(from, count) => {
                     let mut tx = Transaction::new(&disk);
                     for key in from..from + count {
-                        let was = remove(&mut tx, &mut inode, key, &[]).await.unwrap().is_some();
+                        let was = remove(&mut tx, &mut inode, key, &[])
+                            .await
+                            .unwrap()
+                            .is_some();
                         assert_eq!(model.remove(&key).is_some(), was);
                     }
                     inode.write(&mut tx, &[]);
@@ -89,7 +117,10 @@ fn run(steps: Vec<Step>) {
                 Step::Floor(key) => {
                     let found = floor(Source::disk(&disk), &inode, key).await.unwrap();
                     let expected = model.range(..=key).next_back();
-                    assert_eq!(found.map(|(k, v)| (k, v.to_vec())), expected.map(|(k, v)| (*k, v.clone())));
+                    assert_eq!(
+                        found.map(|(k, v)| (k, v.to_vec())),
+                        expected.map(|(k, v)| (*k, v.clone()))
+                    );
                     let value = get(Source::disk(&disk), &inode, key).await.unwrap();
                     assert_eq!(value.map(|v| v.to_vec()), model.get(&key).cloned());
                 }
@@ -130,15 +161,28 @@ fn a_tall_tree_grows_and_shrinks() {
         let order = |i: u64| (i * 7919) % count;
         for i in 0..count {
             let mut tx = Transaction::new(&disk);
-            insert(&mut tx, &mut inode, order(i), &[7; 16], 0, &[]).await.unwrap();
+            insert(&mut tx, &mut inode, order(i), &[7; 16], 0, &[])
+                .await
+                .unwrap();
             tx.commit().await.unwrap();
         }
         assert!(inode.root().unwrap().level() >= 2);
-        assert_eq!(range(Source::disk(&disk), &inode, 0, usize::MAX).await.unwrap().len(), count as usize);
+        assert_eq!(
+            range(Source::disk(&disk), &inode, 0, usize::MAX)
+                .await
+                .unwrap()
+                .len(),
+            count as usize
+        );
         for i in 0..count {
             let mut tx = Transaction::new(&disk);
             let key = (i * 104_729) % count;
-            assert!(remove(&mut tx, &mut inode, key, &[]).await.unwrap().is_some());
+            assert!(
+                remove(&mut tx, &mut inode, key, &[])
+                    .await
+                    .unwrap()
+                    .is_some()
+            );
             inode.write(&mut tx, &[]);
             tx.commit().await.unwrap();
         }
@@ -147,8 +191,8 @@ fn a_tall_tree_grows_and_shrinks() {
     });
 }
 
-/// Makes a random change: inserts a key, or removes one that is there. Removals often take the lowest key of a range, so
-/// that leaves become empty.
+/// Makes a random change: inserts a key, or removes one that is there. Removals often take the
+/// lowest key of a range, so that leaves become empty.
 async fn change(
     disk: &MemoryDisk,
     inode: &mut Inode,
@@ -168,13 +212,23 @@ async fn change(
         }
         _ => {
             let len = 250 + rng.below(100) as usize;
-            let write = insert(&mut tx, inode, from, &vec![number; len], aux, &[]).await.unwrap();
+            let write = insert(&mut tx, inode, from, &vec![number; len], aux, &[])
+                .await
+                .unwrap();
             model.insert(from, number);
             (from, Some(number), write)
         }
     };
-    let aux = leaf(tx.source(), inode, key).await.unwrap().node.aux().max(inode.root().unwrap().aux());
-    if tx.newest(inode.ino.block()).is_none_or(|newest| newest < write) {
+    let aux = leaf(tx.source(), inode, key)
+        .await
+        .unwrap()
+        .node
+        .aux()
+        .max(inode.root().unwrap().aux());
+    if tx
+        .newest(inode.ino.block())
+        .is_none_or(|newest| newest < write)
+    {
         inode.write(&mut tx, &[]);
     }
     tx.commit().await.unwrap();
@@ -182,12 +236,17 @@ async fn change(
 }
 
 async fn contents(disk: &MemoryDisk, inode: &Inode) -> BTreeMap<u64, u8> {
-    let all = range(Source::disk(disk), inode, 0, usize::MAX).await.unwrap();
-    all.iter().map(|(k, v)| (*k, v.first().copied().unwrap_or(0))).collect()
+    let all = range(Source::disk(disk), inode, 0, usize::MAX)
+        .await
+        .unwrap();
+    all.iter()
+        .map(|(k, v)| (*k, v.first().copied().unwrap_or(0)))
+        .collect()
 }
 
-/// Checks random states that a crash can leave. Each key must have the value of its last durable write, and the tree must
-/// keep working. Keys that were removed, or lie outside a node's range, must not come back.
+/// Checks random states that a crash can leave. Each key must have the value of its last durable
+/// write, and the tree must keep working. Keys that were removed, or lie outside a node's range,
+/// must not come back.
 #[test]
 fn a_crash_keeps_durable_keys() {
     block_on(async {
@@ -206,7 +265,17 @@ fn a_crash_keeps_durable_keys() {
             let mut changes = Vec::new();
             for number in 0..24 {
                 let removing = if number < 16 { removing } else { !removing };
-                changes.push(change(&disk, &mut inode, &mut rng, &mut model, removing, number + 2).await);
+                changes.push(
+                    change(
+                        &disk,
+                        &mut inode,
+                        &mut rng,
+                        &mut model,
+                        removing,
+                        number + 2,
+                    )
+                    .await,
+                );
             }
             let operations = disk.recorded();
             let graph = crate::testing::crash::Graph::new(&operations);
@@ -226,17 +295,31 @@ fn a_crash_keeps_durable_keys() {
                     first += operation.writes.len();
                 }
                 let crashed = MemoryDisk::from_image(&sizes, graph.image(&base, &durable));
-                let bytes = crashed.read(inode.object(), inode.ino.block()).await.unwrap();
+                let bytes = crashed
+                    .read(inode.object(), inode.ino.block())
+                    .await
+                    .unwrap();
                 let mut found = Inode::decode(&bytes, inode.ino).unwrap();
-                assert_eq!(contents(&crashed, &found).await, expected, "seed {seed}, state {durable:?}");
+                assert_eq!(
+                    contents(&crashed, &found).await,
+                    expected,
+                    "seed {seed}, state {durable:?}"
+                );
                 for (key, aux) in counters {
                     let leaf = leaf(Source::disk(&crashed), &found, key).await.unwrap();
-                    assert!(leaf.node.aux().max(found.root().unwrap().aux()) >= aux, "the counter for {key} decreased");
+                    assert!(
+                        leaf.node.aux().max(found.root().unwrap().aux()) >= aux,
+                        "the counter for {key} decreased"
+                    );
                 }
                 for number in 0..20 {
                     let removing = number < 14;
                     change(&crashed, &mut found, &mut rng, &mut expected, removing, 200).await;
-                    assert_eq!(contents(&crashed, &found).await, expected, "seed {seed}, after further changes");
+                    assert_eq!(
+                        contents(&crashed, &found).await,
+                        expected,
+                        "seed {seed}, after further changes"
+                    );
                 }
             }
         }

@@ -51,7 +51,11 @@ impl Open {
     /// Reads some bytes. `None` if the file is too short, or if the disk has lost them.
     fn read(&self, at: u64, len: u64) -> io::Result<Option<Vec<u8>>> {
         let mut bytes = vec![0; len as usize];
-        match self.file.read_exact_at(&mut bytes, at).map_err(|error| errno_of(&error)) {
+        match self
+            .file
+            .read_exact_at(&mut bytes, at)
+            .map_err(|error| errno_of(&error))
+        {
             Err(Errno::IO | Errno::INVAL) => Ok(None),
             read => read.map(|()| Some(bytes)),
         }
@@ -67,7 +71,10 @@ impl Open {
                 Err(_) => self.checked,
             };
             self.checked = end.min(at + CHUNK_BYTES);
-            if self.read(at, self.checked - at)?.is_none_or(|bytes| bytes.iter().any(|byte| *byte != 0)) {
+            if self
+                .read(at, self.checked - at)?
+                .is_none_or(|bytes| bytes.iter().any(|byte| *byte != 0))
+            {
                 self.differs(at..self.checked);
             }
         }
@@ -77,7 +84,10 @@ impl Open {
     fn expect(&mut self, at: u64, len: u64, sum: &Checksum) -> io::Result<()> {
         self.expect_zeros(at)?;
         self.checked = at.saturating_add(len);
-        if self.read(at, len)?.is_none_or(|bytes| step::sum(&bytes) != *sum) {
+        if self
+            .read(at, len)?
+            .is_none_or(|bytes| step::sum(&bytes) != *sum)
+        {
             self.differs(at..self.checked);
         }
         Ok(())
@@ -92,7 +102,8 @@ struct Comparer {
     found: Tally,
     /// The names that the source has confirmed, for each directory on the way.
     seen: Vec<BTreeSet<Bytes>>,
-    /// The copy's inode for each number with several names, and the number for each of the copy's inodes with several names.
+    /// The copy's inode for each number with several names, and the number for each of the copy's
+    /// inodes with several names.
     inodes: BTreeMap<u64, u64>,
     numbers: BTreeMap<u64, u64>,
     /// The inodes that may differ only in what the target refuses.
@@ -102,7 +113,8 @@ struct Comparer {
 
 impl Comparer {
     fn note(&self, name: &[u8], reason: &str) -> Note {
-        self.cursor.note(self.cursor.way.dirs.len(), name, reason.into())
+        self.cursor
+            .note(self.cursor.way.dirs.len(), name, reason.into())
     }
 
     fn seen(&mut self) -> &mut BTreeSet<Bytes> {
@@ -112,7 +124,9 @@ impl Comparer {
     }
 
     fn close(&mut self) -> io::Result<()> {
-        let Some(mut open) = self.open.take() else { return Ok(()) };
+        let Some(mut open) = self.open.take() else {
+            return Ok(());
+        };
         let [wanted, own] = open.sizes;
         open.expect_zeros(wanted)?;
         if own != wanted {
@@ -122,15 +136,25 @@ impl Comparer {
             let is_whole = open.is_newer && !self.is_torn;
             // The contents matter more than a time that differs too.
             self.found.lacks.remove(&open.number);
-            self.found.lack(open.number, open.note, |lack| (lack.is_whole, lack.ranges) = (is_whole, open.ranges));
+            self.found.lack(open.number, open.note, |lack| {
+                (lack.is_whole, lack.ranges) = (is_whole, open.ranges)
+            });
         }
         Ok(())
     }
 
     /// Returns why the copy needs the inode anew, if it does.
-    fn has(&mut self, entry: &Entry, new: &NewInode, facts: &Facts, has_links: bool) -> io::Result<Option<&'static str>> {
+    fn has(
+        &mut self,
+        entry: &Entry,
+        new: &NewInode,
+        facts: &Facts,
+        has_links: bool,
+    ) -> io::Result<Option<&'static str>> {
         // The lack of a directory covers all below it.
-        let Ok(dir) = self.cursor.dir() else { return Ok(None) };
+        let Ok(dir) = self.cursor.dir() else {
+            return Ok(None);
+        };
         let inode = match inode_in(&dir, &entry.name) {
             Err(error) if is_absence(error) => return Ok(Some("it is missing")),
             inode => inode,
@@ -142,7 +166,10 @@ impl Comparer {
             _ if !is_kind(&stat, new.kind) => return Ok(Some("it has another type")),
             FileKind::Symlink => fs::readlinkat(&inode, "", Vec::new())?.as_bytes() == new.target,
             FileKind::CharDevice | FileKind::BlockDevice => stat.st_rdev == u64::from(new.rdev),
-            FileKind::File => self.how.is_thorough || stat.st_size as u64 == facts.size && has_time(&stat, facts.mtime),
+            FileKind::File => {
+                self.how.is_thorough
+                    || stat.st_size as u64 == facts.size && has_time(&stat, facts.mtime)
+            }
             _ => true,
         };
         if !is_same {
@@ -158,17 +185,31 @@ impl Comparer {
         let (refused, difference) = facts::compare(&inode, &facts::for_name(facts, &entry.name))?;
         self.found.refused.add(refused);
         if let Some(reason) = difference {
-            self.found.lack(entry.number, self.note(&entry.name, reason), |_| {});
-            self.doubtful.extend((reason == facts::OTHER_EXTRAS).then_some(entry.number));
+            self.found
+                .lack(entry.number, self.note(&entry.name, reason), |_| {});
+            self.doubtful
+                .extend((reason == facts::OTHER_EXTRAS).then_some(entry.number));
         }
-        if new.kind == FileKind::File && self.how.is_thorough && !self.found.lacks_whole(entry.number) {
-            let open = |flags| fs::open(tree::reopened(&inode), OFlags::RDONLY | OFlags::CLOEXEC | flags, Mode::empty());
+        if new.kind == FileKind::File
+            && self.how.is_thorough
+            && !self.found.lacks_whole(entry.number)
+        {
+            let open = |flags| {
+                fs::open(
+                    tree::reopened(&inode),
+                    OFlags::RDONLY | OFlags::CLOEXEC | flags,
+                    Mode::empty(),
+                )
+            };
             self.open = Some(Open {
                 number: entry.number,
                 note: self.note(&entry.name, "it has other contents"),
-                file: open(OFlags::NOATIME).or_else(|_| open(OFlags::empty()))?.into(),
+                file: open(OFlags::NOATIME)
+                    .or_else(|_| open(OFlags::empty()))?
+                    .into(),
                 sizes: [facts.size, stat.st_size as u64],
-                is_newer: (stat.st_mtime, stat.st_mtime_nsec as u32) > (facts.mtime.seconds, facts.mtime.nanos),
+                is_newer: (stat.st_mtime, stat.st_mtime_nsec as u32)
+                    > (facts.mtime.seconds, facts.mtime.nanos),
                 checked: 0,
                 ranges: Vec::new(),
             });
@@ -178,14 +219,28 @@ impl Comparer {
 
     fn listed(&mut self) -> io::Result<()> {
         let (seen, number) = (std::mem::take(self.seen()), self.cursor.number());
-        let Ok(dir) = self.cursor.dir().and_then(|dir| fs::openat(&dir, ".", DIRECTORY, Mode::empty())) else { return Ok(()) };
+        let Ok(dir) = self
+            .cursor
+            .dir()
+            .and_then(|dir| fs::openat(&dir, ".", DIRECTORY, Mode::empty()))
+        else {
+            return Ok(());
+        };
         for name in tree::names_in(&dir)? {
-            let is_own = number == TOP && (name == OWN_DIRECTORY.as_bytes() || name == LOST_AND_FOUND);
+            let is_own =
+                number == TOP && (name == OWN_DIRECTORY.as_bytes() || name == LOST_AND_FOUND);
             // After a fail-over, the old source has the only version of its excluded files.
-            let is_excluded = self.exclude.has(&self.cursor.way.dirs.iter().map(|dir| &dir.name[..]), &name);
-            if !is_own && !is_excluded && !seen.contains(&name[..]) && !name.starts_with(ASIDE_PREFIX.as_bytes()) {
+            let is_excluded = self
+                .exclude
+                .has(&self.cursor.way.dirs.iter().map(|dir| &dir.name[..]), &name);
+            if !is_own
+                && !is_excluded
+                && !seen.contains(&name[..])
+                && !name.starts_with(ASIDE_PREFIX.as_bytes())
+            {
                 let note = self.note(&name, "the source does not have it");
-                self.found.lack(number, note, |lack| lack.surplus.push(name.into()));
+                self.found
+                    .lack(number, note, |lack| lack.surplus.push(name.into()));
             }
         }
         Ok(())
@@ -194,9 +249,15 @@ impl Comparer {
     fn take(&mut self, step: &Step) -> Result<()> {
         let failed = |error: Errno| ReceiveError::Target("read its files".into(), error.into());
         match step {
-            Step::Sum(_, len, _) if *len > CHUNK_BYTES => return Err(misfit("too long a checksum")),
+            Step::Sum(_, len, _) if *len > CHUNK_BYTES => {
+                return Err(misfit("too long a checksum"));
+            }
             Step::Sum(at, len, sum) => {
-                return self.open.as_mut().map_or(Ok(()), |open| open.expect(*at, *len, sum)).map_err(failed);
+                return self
+                    .open
+                    .as_mut()
+                    .map_or(Ok(()), |open| open.expect(*at, *len, sum))
+                    .map_err(failed);
             }
             // The copy may have the last good version, so it asks for nothing.
             Step::Unreadable(..) => self.open = None,
@@ -213,14 +274,26 @@ impl Comparer {
                     reason => reason.map_err(failed)?,
                 };
                 if let Some(reason) = reason {
-                    self.found.lack(entry.number, self.note(&entry.name, reason), |lack| lack.is_whole = true);
+                    self.found
+                        .lack(entry.number, self.note(&entry.name, reason), |lack| {
+                            lack.is_whole = true
+                        });
                 }
             }
             Step::Unreadable(entry, why) => {
                 self.seen().insert(entry.name.clone());
-                let note = self.note(&entry.name, &format!("the source cannot read it: {why:.200}"));
-                let is_missing = self.cursor.dir().and_then(|dir| inode_in(&dir, &entry.name)).is_err();
-                self.found.lack(entry.number, note, |lack| (lack.is_skipped, lack.is_whole) = (true, is_missing));
+                let note = self.note(
+                    &entry.name,
+                    &format!("the source cannot read it: {why:.200}"),
+                );
+                let is_missing = self
+                    .cursor
+                    .dir()
+                    .and_then(|dir| inode_in(&dir, &entry.name))
+                    .is_err();
+                self.found.lack(entry.number, note, |lack| {
+                    (lack.is_skipped, lack.is_whole) = (true, is_missing)
+                });
             }
             Step::Listed => self.listed().map_err(failed)?,
             Step::End => {}
@@ -237,9 +310,16 @@ pub(super) fn count(lack: &Lack) -> u64 {
 
 impl Target<'_> {
     /// Reads a comparison, and stores its result.
-    pub(super) fn compare(&mut self, stream: &mut Decoder<impl Read>, header: &Header, how: Comparison) -> Result<()> {
+    pub(super) fn compare(
+        &mut self,
+        stream: &mut Decoder<impl Read>,
+        header: &Header,
+        how: Comparison,
+    ) -> Result<()> {
         if how.mends && self.state.is_in_place() {
-            return Err(ReceiveError::Mismatch("it has a part of a stream; run 'pulsar receive --drop' first".into()));
+            return Err(ReceiveError::Mismatch(
+                "it has a part of a stream; run 'pulsar receive --drop' first".into(),
+            ));
         }
         let mut comparer = Comparer {
             cursor: Cursor::new(&self.root, &self.own).map_err(cannot("open it"))?,
@@ -260,26 +340,52 @@ impl Target<'_> {
                 break;
             }
         }
-        let (Tally { mut lacks, refused, .. }, state) = (comparer.found, &mut self.state);
+        let (
+            Tally {
+                mut lacks, refused, ..
+            },
+            state,
+        ) = (comparer.found, &mut self.state);
         if !how.mends {
             // No repair would mend what the target is known to refuse.
             if refused.attributes <= state.tally.refused.attributes {
-                let has_contents = |lack: &Lack| !lack.is_whole && lack.ranges.is_empty() && lack.surplus.is_empty();
-                lacks.retain(|number, lack| !(comparer.doubtful.contains(number) && has_contents(lack)));
+                let has_contents = |lack: &Lack| {
+                    !lack.is_whole && lack.ranges.is_empty() && lack.surplus.is_empty()
+                };
+                lacks.retain(|number, lack| {
+                    !(comparer.doubtful.contains(number) && has_contents(lack))
+                });
             }
-            lacks.retain(|number, _| !state.tally.lacks.get(number).is_some_and(|known| known.is_skipped));
-            let notes = lacks.values().filter_map(|lack| lack.note.clone()).take(SHOWN_MAX);
+            lacks.retain(|number, _| {
+                !state
+                    .tally
+                    .lacks
+                    .get(number)
+                    .is_some_and(|known| known.is_skipped)
+            });
+            let notes = lacks
+                .values()
+                .filter_map(|lack| lack.note.clone())
+                .take(SHOWN_MAX);
             state.differences = (lacks.values().map(count).sum(), notes.collect());
             return self.save();
         }
         if how.is_thorough {
-            (state.tally.refused, state.differences, state.has_gaps) = (refused, Default::default(), false);
-            let is_current = !state.is_torn && state.current.as_ref().is_some_and(|own| own.uuid == header.subject.to.uuid);
+            (state.tally.refused, state.differences, state.has_gaps) =
+                (refused, Default::default(), false);
+            let is_current = !state.is_torn
+                && state
+                    .current
+                    .as_ref()
+                    .is_some_and(|own| own.uuid == header.subject.to.uuid);
             state.compared = (!is_current).then(|| header.subject.to.clone());
             (state.source, state.exclude) = (header.subject.dir.clone(), header.exclude[1].clone());
         } else {
             for (number, known) in std::mem::take(&mut state.tally.lacks) {
-                let lack = lacks.entry(number).or_insert_with(|| Lack { is_doubted: false, ..known.clone() });
+                let lack = lacks.entry(number).or_insert_with(|| Lack {
+                    is_doubted: false,
+                    ..known.clone()
+                });
                 lack.is_whole |= known.is_whole;
                 if lack.ranges.is_empty() {
                     lack.ranges = known.ranges;
@@ -287,6 +393,12 @@ impl Target<'_> {
             }
         }
         (state.tally.lacks, state.numbered_by) = (lacks, header.source);
-        self.save().and_then(|()| if self.state.run.is_some() { self.drop_run() } else { Ok(()) })
+        self.save().and_then(|()| {
+            if self.state.run.is_some() {
+                self.drop_run()
+            } else {
+                Ok(())
+            }
+        })
     }
 }

@@ -1,13 +1,18 @@
 //! The effect of each step of version 2 on a directory.
 //!
 //! Invariants:
-//! - A step that has taken effect already changes nothing, as long as no step of a later phase has run.
-//! - What the target refuses of one file stops nothing. It becomes a lack, which the next stream tries to mend.
-//! - What the source never had is moved aside, and not removed. Only a torn copy cannot tell that from its own remains.
+//! - A step that has taken effect already changes nothing, as long as no step of a later phase has
+//!   run.
+//! - What the target refuses of one file stops nothing. It becomes a lack, which the next stream
+//!   tries to mend.
+//! - What the source never had is moved aside, and not removed. Only a torn copy cannot tell that
+//!   from its own remains.
 
 use super::cursor::Cursor;
 use super::facts::{self, Refused, has_time, is_kind};
-use super::tree::{self, HANDLE, done_if, errno_of, insist, keeping_times, open_within, remove_all, waiting_name};
+use super::tree::{
+    self, HANDLE, done_if, errno_of, insist, keeping_times, open_within, remove_all, waiting_name,
+};
 use super::{ASIDE, ReceiveError, Result};
 use crate::FileKind;
 use crate::transfer::OWN_DIRECTORY;
@@ -48,7 +53,8 @@ const OF_ONE_FILE: [Errno; 18] = [
     Errno::OVERFLOW,
 ];
 const NAMES_CHANGED: &str = "somebody has changed its names";
-/// The beginning of a name that cannot leave its directory quota, and so is moved aside within its directory.
+/// The beginning of a name that cannot leave its directory quota, and so is moved aside within its
+/// directory.
 pub(super) const ASIDE_PREFIX: &str = ".pulsar-receive.aside";
 
 /// How a copy falls short of its snapshot.
@@ -96,7 +102,11 @@ pub(super) fn is_absence(error: Errno) -> bool {
 }
 
 pub(super) fn inode_in(dir: &OwnedFd, name: &[u8]) -> io::Result<OwnedFd> {
-    if name.is_empty() { io::dup(dir) } else { open_within(dir, name, HANDLE) }
+    if name.is_empty() {
+        io::dup(dir)
+    } else {
+        open_within(dir, name, HANDLE)
+    }
 }
 
 fn stat_of(dir: &OwnedFd, name: &[u8]) -> Option<Stat> {
@@ -106,33 +116,55 @@ fn stat_of(dir: &OwnedFd, name: &[u8]) -> Option<Stat> {
 fn is_as_it_was(stat: &Stat, was: &Was) -> bool {
     is_kind(stat, was.kind)
         && match (was.kind, was.stamp) {
-            (FileKind::File, Some((size, time))) => stat.st_size as u64 == size && has_time(stat, time),
+            (FileKind::File, Some((size, time))) => {
+                stat.st_size as u64 == size && has_time(stat, time)
+            }
             (FileKind::Directory, Some((_, time))) => has_time(stat, time),
             _ => true,
         }
 }
 
 fn why_whole(is_there: bool) -> String {
-    if is_there { "somebody has changed it" } else { "it is missing" }.into()
+    if is_there {
+        "somebody has changed it"
+    } else {
+        "it is missing"
+    }
+    .into()
 }
 
 fn rename(from: &OwnedFd, old: &[u8], to: &OwnedFd, new: &[u8]) -> io::Result<()> {
-    insist(&[(from, old), (to, new)], || fs::renameat(from, old, to, new))
+    insist(&[(from, old), (to, new)], || {
+        fs::renameat(from, old, to, new)
+    })
 }
 
 fn link(from: &OwnedFd, old: &[u8], to: &OwnedFd, new: &[u8]) -> io::Result<()> {
-    done_if(Errno::EXIST, insist(&[(from, old), (to, new)], || fs::linkat(from, old, to, new, AtFlags::empty())))
+    done_if(
+        Errno::EXIST,
+        insist(&[(from, old), (to, new)], || {
+            fs::linkat(from, old, to, new, AtFlags::empty())
+        }),
+    )
 }
 
 /// Makes an inode. A file gets its size at once, so that a target refuses it before its data.
 fn make(dir: &OwnedFd, name: &[u8], new: &NewInode, size: u64) -> io::Result<()> {
     tree::make_inode(dir, name, new)?;
-    if new.kind == FileKind::File && size > 0 { fs::ftruncate(tree::open_file(&inode_in(dir, name)?)?, size) } else { Ok(()) }
+    if new.kind == FileKind::File && size > 0 {
+        fs::ftruncate(tree::open_file(&inode_in(dir, name)?)?, size)
+    } else {
+        Ok(())
+    }
 }
 
 /// Copies the bytes of a file, without its holes.
 fn copy_data(from: &OwnedFd, to: &File) -> io::Result<()> {
-    let from = File::from(fs::open(tree::reopened(from), fs::OFlags::RDONLY | fs::OFlags::CLOEXEC, fs::Mode::empty())?);
+    let from = File::from(fs::open(
+        tree::reopened(from),
+        fs::OFlags::RDONLY | fs::OFlags::CLOEXEC,
+        fs::Mode::empty(),
+    )?);
     let (mut at, mut buffer) = (0, vec![0; 1 << 20]);
     loop {
         at = match fs::seek(&from, SeekFrom::Data(at)) {
@@ -140,7 +172,8 @@ fn copy_data(from: &OwnedFd, to: &File) -> io::Result<()> {
             found => found?,
         };
         let len = io::pread(&from, &mut buffer[..], at)?;
-        to.write_all_at(&buffer[..len], at).map_err(|error| errno_of(&error))?;
+        to.write_all_at(&buffer[..len], at)
+            .map_err(|error| errno_of(&error))?;
         at += len.max(1) as u64;
     }
 }
@@ -161,24 +194,42 @@ pub(super) struct Effects<'a> {
 
 impl Effects<'_> {
     fn lack(&mut self, entry: &Entry, reason: String, describe: impl FnOnce(&mut Lack)) {
-        let note = self.cursor.note(self.cursor.way.dirs.len(), &entry.name, reason);
+        let note = self
+            .cursor
+            .note(self.cursor.way.dirs.len(), &entry.name, reason);
         self.tally.lack(entry.number, note, describe);
     }
 
-    /// Passes on an error that stops the stream. Returns the sentence for one that concerns only one file.
+    /// Passes on an error that stops the stream. Returns the sentence for one that concerns only
+    /// one file.
     fn refusal(&self, verb: &str, name: &[u8], error: Errno) -> Result<String> {
         if is_of_one_file(error) || error == Errno::DQUOT && self.is_copy {
-            let place = if error == Errno::XDEV { " across the border of a mount or of a directory quota" } else { "" };
-            return Ok(format!("cannot {verb} it{place}: {}", std::io::Error::from(error)));
+            let place = if error == Errno::XDEV {
+                " across the border of a mount or of a directory quota"
+            } else {
+                ""
+            };
+            return Ok(format!(
+                "cannot {verb} it{place}: {}",
+                std::io::Error::from(error)
+            ));
         }
-        let path = self.cursor.note(self.cursor.way.dirs.len(), name, String::new()).path;
-        Err(ReceiveError::Target(format!("{verb} {path:?}"), error.into()))
+        let path = self
+            .cursor
+            .note(self.cursor.way.dirs.len(), name, String::new())
+            .path;
+        Err(ReceiveError::Target(
+            format!("{verb} {path:?}"),
+            error.into(),
+        ))
     }
 
     /// Notes that the target has refused an inode.
     fn skip(&mut self, verb: &str, entry: &Entry, error: Errno) -> Result<()> {
         let reason = self.refusal(verb, &entry.name, error)?;
-        self.lack(entry, reason, |lack| (lack.is_whole, lack.is_skipped) = (true, true));
+        self.lack(entry, reason, |lack| {
+            (lack.is_whole, lack.is_skipped) = (true, true)
+        });
         self.file = None;
         Ok(())
     }
@@ -191,59 +242,103 @@ impl Effects<'_> {
         };
         let (reason, depth) = (self.refusal("open", b"", error)?, self.cursor.reached());
         // In the older snapshot, an earlier attempt may have removed the directory.
-        if let Some(dir) = self.cursor.way.dirs.get(depth).filter(|_| !self.cursor.follows_moves) {
-            let reason = if is_absence(error) { "it is missing".into() } else { reason };
-            self.tally.lack(dir.number, self.cursor.note(depth, &dir.name, reason), |lack| {
-                (lack.is_whole, lack.is_skipped) = (true, lack.is_skipped || !is_absence(error));
-            });
+        if let Some(dir) = self
+            .cursor
+            .way
+            .dirs
+            .get(depth)
+            .filter(|_| !self.cursor.follows_moves)
+        {
+            let reason = if is_absence(error) {
+                "it is missing".into()
+            } else {
+                reason
+            };
+            self.tally.lack(
+                dir.number,
+                self.cursor.note(depth, &dir.name, reason),
+                |lack| {
+                    (lack.is_whole, lack.is_skipped) =
+                        (true, lack.is_skipped || !is_absence(error));
+                },
+            );
         }
         Ok(None)
     }
 
     /// The inode of a name, if the copy has it.
     fn find(&mut self, entry: &Entry) -> Result<Option<(Stat, OwnedFd)>> {
-        match self.dir()?.map(|dir| inode_in(&dir, &entry.name).and_then(|inode| Ok((fs::fstat(&inode)?, inode)))) {
+        match self.dir()?.map(|dir| {
+            inode_in(&dir, &entry.name).and_then(|inode| Ok((fs::fstat(&inode)?, inode)))
+        }) {
             Some(Err(error)) => self.refusal("open", &entry.name, error).map(|_| None),
             found => Ok(found.and_then(io::Result::ok)),
         }
     }
 
-    /// Checks an old name again, just before the last step. That step then leaves a changed inode alone, or moves it aside.
+    /// Checks an old name again, just before the last step. That step then leaves a changed inode
+    /// alone, or moves it aside.
     pub(super) fn judge_again(&mut self, entry: &Entry, was: &Was, fate: Fate) -> Result<()> {
         match self.find(entry)? {
             Some((stat, _)) if is_as_it_was(&stat, was) => {}
             None if fate == Fate::Ends => {}
-            Some((stat, _)) if fate != Fate::Ends && was.kind == FileKind::Directory && is_kind(&stat, was.kind) => {
+            Some((stat, _))
+                if fate != Fate::Ends
+                    && was.kind == FileKind::Directory
+                    && is_kind(&stat, was.kind) =>
+            {
                 self.lack(entry, NAMES_CHANGED.into(), |lack| lack.is_doubted = true);
             }
-            found => self.lack(entry, why_whole(found.is_some()), |lack| lack.is_whole = true),
+            found => self.lack(entry, why_whole(found.is_some()), |lack| {
+                lack.is_whole = true
+            }),
         }
         Ok(())
     }
 
-    /// Checks that an old name is what the source says. Returns the fate that it really has. It changes nothing in the copy.
+    /// Checks that an old name is what the source says. Returns the fate that it really has. It
+    /// changes nothing in the copy.
     pub(super) fn judge(&mut self, entry: &Entry, was: Option<&Was>, fate: Fate) -> Result<Fate> {
         let found = self.find(entry)?;
-        let same = found.as_ref().zip(was).filter(|((stat, _), was)| is_kind(stat, was.kind));
+        let same = found
+            .as_ref()
+            .zip(was)
+            .filter(|((stat, _), was)| is_kind(stat, was.kind));
         let is_unchanged = same.is_some_and(|((stat, _), was)| is_as_it_was(stat, was));
-        if let Some(((_, inode), Was { rights: Some(rights), .. })) = same
+        if let Some((
+            (_, inode),
+            Was {
+                rights: Some(rights),
+                ..
+            },
+        )) = same
             && self.tally.refused != Refused::default()
         {
             // The stream sets these attributes again, or removes the inode.
-            self.tally.refused.subtract(facts::lacking(inode, *rights).unwrap_or_default());
+            self.tally
+                .refused
+                .subtract(facts::lacking(inode, *rights).unwrap_or_default());
         }
-        let otherwise = if found.is_some() && !entry.name.is_empty() { Fate::Aside } else { Fate::Stays };
+        let otherwise = if found.is_some() && !entry.name.is_empty() {
+            Fate::Aside
+        } else {
+            Fate::Stays
+        };
         match fate {
             Fate::Aside => return Ok(otherwise),
             Fate::Ends => _ = self.tally.lacks.remove(&entry.number),
-            _ if same.is_some_and(|(_, was)| was.kind == FileKind::Directory) || entry.name.is_empty() => {
+            _ if same.is_some_and(|(_, was)| was.kind == FileKind::Directory)
+                || entry.name.is_empty() =>
+            {
                 if !is_unchanged {
                     self.lack(entry, NAMES_CHANGED.into(), |lack| lack.is_doubted = true);
                 }
                 return Ok(fate);
             }
             _ if !is_unchanged || self.tally.lacks_whole(entry.number) => {
-                self.lack(entry, why_whole(found.is_some()), |lack| lack.is_whole = true);
+                self.lack(entry, why_whole(found.is_some()), |lack| {
+                    lack.is_whole = true
+                });
                 return Ok(otherwise);
             }
             _ => {}
@@ -262,16 +357,30 @@ impl Effects<'_> {
         let mut place = tree::make_directory(&tree::make_directory(self.own, ASIDE)?, &self.label)?;
         for above in self.cursor.way.dirs.iter().take(ASIDE_DEPTH_MAX) {
             let _ = fs::mkdirat(&place, &above.name[..], fs::Mode::RWXU);
-            let Ok(below) = open_within(&place, &above.name, tree::DIRECTORY) else { break };
+            let Ok(below) = open_within(&place, &above.name, tree::DIRECTORY) else {
+                break;
+            };
             place = below;
         }
         let free = |place: &OwnedFd, name: &[u8]| {
-            let numbered = (1..).map(|number: u64| [&name[..name.len().min(230)], format!(".{number}").as_bytes()].concat());
-            [name.to_vec()].into_iter().chain(numbered).find(|name| stat_of(place, name).is_none()).unwrap_or_default()
+            let numbered = (1..).map(|number: u64| {
+                [
+                    &name[..name.len().min(230)],
+                    format!(".{number}").as_bytes(),
+                ]
+                .concat()
+            });
+            [name.to_vec()]
+                .into_iter()
+                .chain(numbered)
+                .find(|name| stat_of(place, name).is_none())
+                .unwrap_or_default()
         };
-        keeping_times(dir, || match rename(dir, name, &place, &free(&place, name)) {
-            Err(Errno::XDEV) => rename(dir, name, dir, &free(dir, ASIDE_PREFIX.as_bytes())),
-            moved => moved,
+        keeping_times(dir, || {
+            match rename(dir, name, &place, &free(&place, name)) {
+                Err(Errno::XDEV) => rename(dir, name, dir, &free(dir, ASIDE_PREFIX.as_bytes())),
+                moved => moved,
+            }
         })?;
         self.tally.moved_aside += 1;
         Ok(())
@@ -282,16 +391,25 @@ impl Effects<'_> {
         fs::unlinkat(dir, name, AtFlags::REMOVEDIR).or_else(|_| self.move_aside(dir, name))
     }
 
-    /// Gives an inode its waiting name. If a directory quota holds it back, it waits at the top of that quota.
+    /// Gives an inode its waiting name. If a directory quota holds it back, it waits at the top of
+    /// that quota.
     fn let_wait(&self, dir: &OwnedFd, entry: &Entry, keeps_name: bool) -> io::Result<()> {
         let step = |to: &OwnedFd, new: String| {
             let name = &entry.name[..];
-            // No step sets the flags of a directory whose names stay, or of the one in which the inode waits. So these must stay.
+            // No step sets the flags of a directory whose names stay, or of the one in which the
+            // inode waits. So these must stay.
             if keeps_name {
-                let link = || done_if(Errno::EXIST, fs::linkat(dir, name, to, &new, AtFlags::empty()));
+                let link = || {
+                    done_if(
+                        Errno::EXIST,
+                        fs::linkat(dir, name, to, &new, AtFlags::empty()),
+                    )
+                };
                 insist(&[(&inode_in(dir, name)?, b"")], link)
             } else {
-                insist(&[(dir, name)], || done_if(Errno::NOENT, fs::renameat(dir, name, to, &new)))
+                insist(&[(dir, name)], || {
+                    done_if(Errno::NOENT, fs::renameat(dir, name, to, &new))
+                })
             }
         };
         match step(&self.cursor.waiting, entry.number.to_string()) {
@@ -299,28 +417,44 @@ impl Effects<'_> {
             waits => return waits,
         }
         let above = self.cursor.above(usize::MAX)?;
-        let mut tries = above.iter().map(|top| keeping_times(top, || step(top, waiting_name(entry.number))));
-        tries.find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM))).unwrap_or(Err(Errno::XDEV))
+        let mut tries = above
+            .iter()
+            .map(|top| keeping_times(top, || step(top, waiting_name(entry.number))));
+        tries
+            .find(|tried| !matches!(tried, Err(Errno::XDEV | Errno::PERM)))
+            .unwrap_or(Err(Errno::XDEV))
     }
 
     /// Carries out the fate of an old name.
     pub(super) fn depart(&mut self, entry: &Entry, fate: Fate) -> Result<()> {
-        let Some(dir) = self.dir()? else { return Ok(()) };
+        let Some(dir) = self.dir()? else {
+            return Ok(());
+        };
         let done = match fate {
             Fate::Stays => Ok(()),
             Fate::Shares | Fate::Waits => self.let_wait(&dir, entry, fate == Fate::Shares),
-            // Somebody has changed the inode, or this stream cannot bring it anew. The copy may have the last good version.
-            Fate::Goes | Fate::Ends if self.tally.lacks_whole(entry.number) => self.move_aside(&dir, &entry.name),
+            // Somebody has changed the inode, or this stream cannot bring it anew. The copy may
+            // have the last good version.
+            Fate::Goes | Fate::Ends if self.tally.lacks_whole(entry.number) => {
+                self.move_aside(&dir, &entry.name)
+            }
             Fate::Goes | Fate::Ends => remove_all(&dir, &entry.name),
             Fate::Aside => self.move_aside(&dir, &entry.name),
         };
         if let Err(error) = done {
             let reason = self.refusal("remove", &entry.name, error)?;
             if fate != Fate::Shares {
-                self.lack(&Entry { number: self.cursor.number(), ..entry.clone() }, reason, |lack| {
-                    lack.surplus.push(entry.name.clone());
-                    lack.is_skipped = true;
-                });
+                self.lack(
+                    &Entry {
+                        number: self.cursor.number(),
+                        ..entry.clone()
+                    },
+                    reason,
+                    |lack| {
+                        lack.surplus.push(entry.name.clone());
+                        lack.is_skipped = true;
+                    },
+                );
             }
         }
         Ok(())
@@ -330,7 +464,9 @@ impl Effects<'_> {
     pub(super) fn make(&mut self, entry: &Entry, new: &NewInode, size: u64, at: At) -> Result<()> {
         self.file = None;
         self.tally.lacks.remove(&entry.number);
-        let Some((dir, name)) = self.place(entry, at)? else { return Ok(()) };
+        let Some((dir, name)) = self.place(entry, at)? else {
+            return Ok(());
+        };
         make(&dir, &name, new, size).or_else(|error| {
             self.skip("make", entry, error)?;
             let _ = fs::unlinkat(&dir, &name[..], AtFlags::empty());
@@ -338,51 +474,95 @@ impl Effects<'_> {
         })
     }
 
-    fn try_put(&mut self, dir: &OwnedFd, entry: &Entry, new: Option<(&NewInode, u64)>, is_last: bool) -> io::Result<()> {
+    fn try_put(
+        &mut self,
+        dir: &OwnedFd,
+        entry: &Entry,
+        new: Option<(&NewInode, u64)>,
+        is_last: bool,
+    ) -> io::Result<()> {
         let (name, number, present) = (&entry.name[..], entry.number, stat_of(dir, &entry.name));
-        let parked = || self.cursor.find(number, &self.cursor.above(usize::MAX).ok()?);
+        let parked = || {
+            self.cursor
+                .find(number, &self.cursor.above(usize::MAX).ok()?)
+        };
         let Some((from, old)) = self.cursor.find(number, &[]).or_else(parked) else {
             if present.is_none() && !self.tally.lacks_whole(number) {
                 // It may wait at the top of another directory quota, where a comparison finds it.
-                self.lack(entry, "it could not move here".into(), |lack| lack.is_whole = true);
+                self.lack(entry, "it could not move here".into(), |lack| {
+                    lack.is_whole = true
+                });
                 self.tally.lacks.entry(TOP).or_default().is_doubted = true;
             }
             return Ok(());
         };
-        let (old, inode) = (old.as_bytes(), stat_of(&from, old.as_bytes()).ok_or(Errno::NOENT)?.st_ino);
+        let (old, inode) = (
+            old.as_bytes(),
+            stat_of(&from, old.as_bytes()).ok_or(Errno::NOENT)?.st_ino,
+        );
         match present {
-            Some(present) if present.st_ino == inode && is_last => return keeping_times(&from, || remove_all(&from, old)),
+            Some(present) if present.st_ino == inode && is_last => {
+                return keeping_times(&from, || remove_all(&from, old));
+            }
             Some(present) if present.st_ino == inode => return Ok(()),
             Some(_) => self.displace(dir, name)?,
             None => {}
         }
         let is_parked = old.starts_with(OWN_DIRECTORY.as_bytes());
-        let step = || if is_last { rename(&from, old, dir, name) } else { link(&from, old, dir, name) };
-        match if is_parked { keeping_times(&from, step) } else { step() } {
+        let step = || {
+            if is_last {
+                rename(&from, old, dir, name)
+            } else {
+                link(&from, old, dir, name)
+            }
+        };
+        match if is_parked {
+            keeping_times(&from, step)
+        } else {
+            step()
+        } {
             Err(Errno::XDEV) => {}
             put => return put,
         }
-        // Only a rename takes a file into a directory quota. On some targets, and for a directory, only a new inode gets there.
+        // Only a rename takes a file into a directory quota. On some targets, and for a directory,
+        // only a new inode gets there.
         match (rename(&from, old, dir, name), new) {
             (Err(Errno::XDEV), Some((new, size))) => {
                 make(dir, name, new, size)?;
                 if new.kind == FileKind::File {
-                    copy_data(&inode_in(&from, old)?, &tree::open_file(&inode_in(dir, name)?)?)?;
+                    copy_data(
+                        &inode_in(&from, old)?,
+                        &tree::open_file(&inode_in(dir, name)?)?,
+                    )?;
                 }
                 remove_all(&from, old)?;
             }
             (moved, _) => moved?,
         }
-        if is_last { Ok(()) } else { self.let_wait(dir, entry, true) }
+        if is_last {
+            Ok(())
+        } else {
+            self.let_wait(dir, entry, true)
+        }
     }
 
     /// Gives a name to an inode that waits. `new` describes one that this stream has made.
-    pub(super) fn put(&mut self, entry: &Entry, new: Option<(&NewInode, u64)>, is_last: bool) -> Result<()> {
-        match self.dir()?.map(|dir| self.try_put(&dir, entry, new, is_last)) {
+    pub(super) fn put(
+        &mut self,
+        entry: &Entry,
+        new: Option<(&NewInode, u64)>,
+        is_last: bool,
+    ) -> Result<()> {
+        match self
+            .dir()?
+            .map(|dir| self.try_put(&dir, entry, new, is_last))
+        {
             Some(Ok(())) => return Ok(()),
             // The next stream makes it anew, which crosses each border.
             Some(Err(Errno::XDEV)) if new.is_none() => {
-                self.lack(entry, "it could not move here".into(), |lack| lack.is_whole = true)
+                self.lack(entry, "it could not move here".into(), |lack| {
+                    lack.is_whole = true
+                })
             }
             Some(Err(error)) => self.skip("name", entry, error)?,
             None => {}
@@ -390,8 +570,15 @@ impl Effects<'_> {
         // The receiver would delete an old tree with its staging directory.
         let (waiting, old) = (io::dup(&self.cursor.waiting), entry.number.to_string());
         let is_tree = new.is_none()
-            && stat_of(&self.cursor.waiting, old.as_bytes()).is_some_and(|stat| is_kind(&stat, FileKind::Directory));
-        match waiting.and_then(|waiting| if is_tree { self.move_aside(&waiting, old.as_bytes()) } else { Ok(()) }) {
+            && stat_of(&self.cursor.waiting, old.as_bytes())
+                .is_some_and(|stat| is_kind(&stat, FileKind::Directory));
+        match waiting.and_then(|waiting| {
+            if is_tree {
+                self.move_aside(&waiting, old.as_bytes())
+            } else {
+                Ok(())
+            }
+        }) {
             Ok(()) => Ok(()),
             Err(error) => self.refusal("move", &entry.name, error).map(drop),
         }
@@ -402,19 +589,23 @@ impl Effects<'_> {
         if self.tally.lacks_whole(entry.number) {
             return Ok(());
         }
-        let shared = self.dir()?.map_or(Ok(()), |dir| self.let_wait(&dir, entry, true));
+        let shared = self
+            .dir()?
+            .map_or(Ok(()), |dir| self.let_wait(&dir, entry, true));
         shared.or_else(|error| self.skip("link", entry, error))
     }
 
     /// Whether this stream has made the inode, so that it waits.
     pub(super) fn is_waiting(&self, number: u64) -> bool {
-        self.file.as_ref().is_some_and(|(open, _)| *open == number) || self.cursor.find(number, &[]).is_some()
+        self.file.as_ref().is_some_and(|(open, _)| *open == number)
+            || self.cursor.find(number, &[]).is_some()
     }
 
     fn place(&mut self, entry: &Entry, at: At) -> Result<Option<(OwnedFd, Vec<u8>)>> {
         Ok(match at {
             At::Waiting => {
-                let waiting = io::dup(&self.cursor.waiting).map_err(super::cannot("open its staging directory"))?;
+                let waiting = io::dup(&self.cursor.waiting)
+                    .map_err(super::cannot("open its staging directory"))?;
                 Some((waiting, entry.number.to_string().into_bytes()))
             }
             At::Name => self.dir()?.map(|dir| (dir, entry.name.to_vec())),
@@ -422,18 +613,28 @@ impl Effects<'_> {
     }
 
     fn try_fill(&mut self, dir: &OwnedFd, name: &[u8], number: u64, step: &Step) -> io::Result<()> {
-        let open = self.file.take().filter(|(open, _)| *open == number).map(|(_, file)| file);
+        let open = self
+            .file
+            .take()
+            .filter(|(open, _)| *open == number)
+            .map(|(_, file)| file);
         if let Step::Facts(_, facts @ Facts { size, .. }) = step {
             drop(open);
             let inode = inode_in(dir, name)?;
-            if fs::fstat(&inode).map(|stat| is_kind(&stat, FileKind::File) && stat.st_size as u64 != *size)? {
+            if fs::fstat(&inode)
+                .map(|stat| is_kind(&stat, FileKind::File) && stat.st_size as u64 != *size)?
+            {
                 fs::ftruncate(tree::open_file(&inode)?, *size)?;
             }
-            return facts::set(&inode, &facts::for_name(facts, name)).map(|refused| self.tally.refused.add(refused));
+            return facts::set(&inode, &facts::for_name(facts, name))
+                .map(|refused| self.tally.refused.add(refused));
         }
         let file = open.map_or_else(|| tree::open_file(&inode_in(dir, name)?), Ok)?;
         match step {
-            Step::Write(_, at, bytes) => insist(&[], || file.write_all_at(bytes, *at).map_err(|error| errno_of(&error)))?,
+            Step::Write(_, at, bytes) => insist(&[], || {
+                file.write_all_at(bytes, *at)
+                    .map_err(|error| errno_of(&error))
+            })?,
             Step::Punch(_, at, len) => tree::punch(&file, *at, *len)?,
             _ => {}
         }
@@ -441,9 +642,12 @@ impl Effects<'_> {
         Ok(())
     }
 
-    /// Applies `Write`, `Punch`, `Facts` or `Unreadable`. A file with wrong contents is worse than none, so it loses its name.
+    /// Applies `Write`, `Punch`, `Facts` or `Unreadable`. A file with wrong contents is worse than
+    /// none, so it loses its name.
     pub(super) fn fill(&mut self, step: &Step, at: At) -> Result<()> {
-        let Some(entry) = step.entry() else { return Ok(()) };
+        let Some(entry) = step.entry() else {
+            return Ok(());
+        };
         if self.tally.lacks_whole(entry.number) && !matches!(step, Step::Unreadable(..)) {
             return Ok(());
         }
@@ -452,16 +656,25 @@ impl Effects<'_> {
             (Step::Unreadable(_, why), _) => {
                 let reason = format!("the source cannot read it: {why:.200}");
                 let entry = match entry.number {
-                    number if entry.name.is_empty() && number != TOP => Entry { name: format!("#{number}").into(), number },
+                    number if entry.name.is_empty() && number != TOP => Entry {
+                        name: format!("#{number}").into(),
+                        number,
+                    },
                     _ => entry.clone(),
                 };
-                self.lack(&entry, reason, |lack| (lack.is_whole, lack.is_skipped) = (true, true));
+                self.lack(&entry, reason, |lack| {
+                    (lack.is_whole, lack.is_skipped) = (true, true)
+                });
                 self.file = None;
             }
             (_, None) => return Ok(()),
             (_, Some((dir, name))) => match self.try_fill(dir, name, entry.number, step) {
                 Ok(()) => return Ok(()),
-                Err(error) if matches!(step, Step::Facts(..)) && !is_absence(error) && error != Errno::FBIG => {
+                Err(error)
+                    if matches!(step, Step::Facts(..))
+                        && !is_absence(error)
+                        && error != Errno::FBIG =>
+                {
                     let reason = self.refusal("set the attributes of", name, error)?;
                     self.lack(entry, reason, |lack| lack.is_skipped = true);
                     return Ok(());
@@ -469,12 +682,18 @@ impl Effects<'_> {
                 Err(error) => self.skip("write", entry, error)?,
             },
         }
-        let is_file = |(dir, name): &(OwnedFd, Vec<u8>)| stat_of(dir, name).is_some_and(|stat| is_kind(&stat, FileKind::File));
-        let Some((dir, name)) = place.filter(is_file) else { return Ok(()) };
+        let is_file = |(dir, name): &(OwnedFd, Vec<u8>)| {
+            stat_of(dir, name).is_some_and(|stat| is_kind(&stat, FileKind::File))
+        };
+        let Some((dir, name)) = place.filter(is_file) else {
+            return Ok(());
+        };
         let removed = if self.is_copy {
             self.move_aside(&dir, &name)
         } else {
-            remove_all(&dir, &name).and_then(|()| remove_all(&self.cursor.waiting, entry.number.to_string().as_bytes()))
+            remove_all(&dir, &name).and_then(|()| {
+                remove_all(&self.cursor.waiting, entry.number.to_string().as_bytes())
+            })
         };
         removed.or_else(|error| self.refusal("remove", &name, error).map(drop))
     }

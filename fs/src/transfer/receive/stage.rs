@@ -1,12 +1,15 @@
 //! Stages a stream, and changes the copy after its end.
 //!
-//! New files wait in the directory `run`, and two logs there hold the changes of names and of old files. The last step reads only
-//! these, in phases. The state names the phase, and all of one phase is durable before the next begins.
+//! New files wait in the directory `run`, and two logs there hold the changes of names and of old
+//! files. The last step reads only these, in phases. The state names the phase, and all of one
+//! phase is durable before the next begins.
 //!
 //! Invariants:
-//! - Before the last step, the copy is untouched. Removing the log of names drops the run, and needs no space.
+//! - Before the last step, the copy is untouched. Removing the log of names drops the run, and
+//!   needs no space.
 //! - The last step begins only with a reserve for all that it writes.
-//! - In place, the last step for the names comes before the data, and the data goes straight into the copy.
+//! - In place, the last step for the names comes before the data, and the data goes straight into
+//!   the copy.
 
 use super::cursor::{Cursor, misfit};
 use super::effect::{At, Effects, Tally};
@@ -75,7 +78,8 @@ pub(super) struct Run {
 impl Run {
     /// Whether the rest of it needs no stream.
     pub(super) fn has_arrived(&self) -> bool {
-        self.phase == Phase::Done || self.phase > Phase::Staging && self.header.purpose == Purpose::Stage
+        self.phase == Phase::Done
+            || self.phase > Phase::Staging && self.header.purpose == Purpose::Stage
     }
 
     fn is_whole(&self) -> bool {
@@ -93,30 +97,56 @@ struct Log {
 impl Log {
     /// Opens a log, and forgets what lies beyond its durable size.
     fn open(dir: &OwnedFd, name: &str, len: u64) -> io::Result<Log> {
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let flags =
+            OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = File::from(fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?);
-        file.set_len(len).map(|()| Log { file: BufWriter::with_capacity(BUFFER_BYTES, file), len, way: Way::default() })
+        file.set_len(len).map(|()| Log {
+            file: BufWriter::with_capacity(BUFFER_BYTES, file),
+            len,
+            way: Way::default(),
+        })
     }
 
     fn append(&mut self, record: &impl Serialize) -> Result<()> {
         let mut frame = Vec::new();
-        record::frame(&mut frame, &Checksum::default(), &postcard::to_stdvec(record).unwrap_or_default());
+        record::frame(
+            &mut frame,
+            &Checksum::default(),
+            &postcard::to_stdvec(record).unwrap_or_default(),
+        );
         self.len += frame.len() as u64;
-        self.file.write_all(&frame).map_err(cannot("stage the stream"))
+        self.file
+            .write_all(&frame)
+            .map_err(cannot("stage the stream"))
     }
 
     fn add(&mut self, step: &Step) -> Result<()> {
-        self.way.tell().iter().chain([step]).try_for_each(|step| self.append(step))
+        self.way
+            .tell()
+            .iter()
+            .chain([step])
+            .try_for_each(|step| self.append(step))
     }
 
     fn flush(&mut self) -> Result<u64> {
-        self.file.flush().map(|()| self.len).map_err(cannot("stage the stream"))
+        self.file
+            .flush()
+            .map(|()| self.len)
+            .map_err(cannot("stage the stream"))
     }
 }
 
 fn read_log(dir: &OwnedFd, name: &str) -> Result<Decoder<BufReader<File>>> {
-    let file = fs::openat(dir, name, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
-    Ok(Decoder::of_log(BufReader::with_capacity(BUFFER_BYTES, file.map_err(cannot("read the staged stream"))?.into())))
+    let file = fs::openat(
+        dir,
+        name,
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    );
+    Ok(Decoder::of_log(BufReader::with_capacity(
+        BUFFER_BYTES,
+        file.map_err(cannot("read the staged stream"))?.into(),
+    )))
 }
 
 fn damaged(error: StreamError) -> ReceiveError {
@@ -124,11 +154,20 @@ fn damaged(error: StreamError) -> ReceiveError {
 }
 
 fn errno(error: &ReceiveError) -> Option<Errno> {
-    if let ReceiveError::Target(_, error) = error { Some(errno_of(error)) } else { None }
+    if let ReceiveError::Target(_, error) = error {
+        Some(errno_of(error))
+    } else {
+        None
+    }
 }
 
 fn open_reserve(dir: &OwnedFd, flags: OFlags) -> rustix::io::Result<OwnedFd> {
-    fs::openat(dir, RESERVE, OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | flags, Mode::RUSR | Mode::WUSR)
+    fs::openat(
+        dir,
+        RESERVE,
+        OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | flags,
+        Mode::RUSR | Mode::WUSR,
+    )
 }
 
 /// Gives a part of the reserve to the last step. Returns false if nothing is left.
@@ -138,7 +177,9 @@ fn release(dir: &OwnedFd) -> bool {
         fs::ftruncate(&file, size.saturating_sub(SLICE_BYTES.max(size / 8)))?;
         fs::fsync(&file).map(|()| size > 0)
     };
-    open_reserve(dir, OFlags::empty()).and_then(shrink).unwrap_or(false)
+    open_reserve(dir, OFlags::empty())
+        .and_then(shrink)
+        .unwrap_or(false)
 }
 
 /// The directory `run`, and what applies steps.
@@ -148,17 +189,31 @@ struct Work<'a> {
 }
 
 fn attribute_bytes(facts: &record::Facts) -> u64 {
-    let bytes = facts.xattrs.iter().map(|(name, value)| (name.len() + value.len()) as u64).sum::<u64>();
+    let bytes = facts
+        .xattrs
+        .iter()
+        .map(|(name, value)| (name.len() + value.len()) as u64)
+        .sum::<u64>();
     bytes.next_multiple_of(BLOCK_BYTES)
 }
 
-/// Stages one step of a stream of changes. Returns the space that it needs later, if it goes into a log.
-fn stage_change(effects: &mut Effects<'_>, [names, contents]: &mut [Log; 2], step: &Step) -> Result<Option<u64>> {
-    let Some(entry) = step.entry() else { return Ok(None) };
+/// Stages one step of a stream of changes. Returns the space that it needs later, if it goes into a
+/// log.
+fn stage_change(
+    effects: &mut Effects<'_>,
+    [names, contents]: &mut [Log; 2],
+    step: &Step,
+) -> Result<Option<u64>> {
+    let Some(entry) = step.entry() else {
+        return Ok(None);
+    };
     match step {
         Step::Old(_, was, wanted) => {
             let fate = effects.judge(entry, was.as_ref(), *wanted)?;
-            let was = was.as_ref().filter(|_| fate == *wanted).map(|was| Was { rights: None, ..*was });
+            let was = was.as_ref().filter(|_| fate == *wanted).map(|was| Was {
+                rights: None,
+                ..*was
+            });
             names.add(&Step::Old(entry.clone(), was, fate))?;
             Ok(match fate {
                 Fate::Stays => None,
@@ -172,9 +227,17 @@ fn stage_change(effects: &mut Effects<'_>, [names, contents]: &mut [Log; 2], ste
         }
         Step::Put(..) => names.add(step).map(|()| Some(NAME_BYTES)),
         Step::Unreadable(..) => effects.fill(step, At::Waiting).map(|()| None),
-        Step::Write(..) | Step::Punch(..) | Step::Facts(..) if effects.tally.lacks_whole(entry.number) => Ok(None),
-        Step::Write(..) | Step::Punch(..) if effects.is_waiting(entry.number) => effects.fill(step, At::Waiting).map(|()| None),
-        Step::Write(_, _, bytes) => contents.add(step).map(|()| Some(bytes.len() as u64 + BLOCK_BYTES)),
+        Step::Write(..) | Step::Punch(..) | Step::Facts(..)
+            if effects.tally.lacks_whole(entry.number) =>
+        {
+            Ok(None)
+        }
+        Step::Write(..) | Step::Punch(..) if effects.is_waiting(entry.number) => {
+            effects.fill(step, At::Waiting).map(|()| None)
+        }
+        Step::Write(_, _, bytes) => contents
+            .add(step)
+            .map(|()| Some(bytes.len() as u64 + BLOCK_BYTES)),
         Step::Punch(..) => contents.add(step).map(|()| Some(BLOCK_BYTES)),
         Step::Facts(_, facts) => contents.add(step).map(|()| Some(attribute_bytes(facts))),
         _ => Err(misfit("a comparison among its changes")),
@@ -182,7 +245,11 @@ fn stage_change(effects: &mut Effects<'_>, [names, contents]: &mut [Log; 2], ste
 }
 
 /// Stages one step of a whole stream, which builds its tree in the directory `run`.
-fn stage_whole(effects: &mut Effects<'_>, [_, contents]: &mut [Log; 2], step: &Step) -> Result<Option<u64>> {
+fn stage_whole(
+    effects: &mut Effects<'_>,
+    [_, contents]: &mut [Log; 2],
+    step: &Step,
+) -> Result<Option<u64>> {
     match step {
         Step::Make(entry, new, size, is_last) => {
             effects.make(entry, new, *size, At::Name)?;
@@ -192,11 +259,17 @@ fn stage_whole(effects: &mut Effects<'_>, [_, contents]: &mut [Log; 2], step: &S
         }
         Step::Put(entry, _) => effects.put(entry, None, false)?,
         // A mode or a flag could forbid the move to the top, or a further name.
-        Step::Facts(_, facts) if effects.cursor.way.dirs.is_empty() || facts.flags.of_linux() != 0 => {
+        Step::Facts(_, facts)
+            if effects.cursor.way.dirs.is_empty() || facts.flags.of_linux() != 0 =>
+        {
             effects.file = None;
-            return contents.add(step).map(|()| Some(NAME_BYTES + attribute_bytes(facts)));
+            return contents
+                .add(step)
+                .map(|()| Some(NAME_BYTES + attribute_bytes(facts)));
         }
-        Step::Write(..) | Step::Punch(..) | Step::Facts(..) | Step::Unreadable(..) => effects.fill(step, At::Name)?,
+        Step::Write(..) | Step::Punch(..) | Step::Facts(..) | Step::Unreadable(..) => {
+            effects.fill(step, At::Name)?
+        }
         _ => return Err(misfit("an old name in a whole stream")),
     }
     Ok(None)
@@ -206,8 +279,12 @@ fn stage_whole(effects: &mut Effects<'_>, [_, contents]: &mut [Log; 2], step: &S
 fn apply(effects: &mut Effects<'_>, phase: Phase, step: &Step) -> Result<()> {
     match (phase, step) {
         (Phase::Taking, Step::Old(entry, _, fate @ (Fate::Shares | Fate::Waits)))
-        | (Phase::Removing, Step::Old(entry, _, fate @ (Fate::Goes | Fate::Ends | Fate::Aside))) => effects.depart(entry, *fate),
-        (Phase::Placing, Step::Make(entry, new, size, is_last)) => effects.put(entry, Some((new, *size)), *is_last),
+        | (Phase::Removing, Step::Old(entry, _, fate @ (Fate::Goes | Fate::Ends | Fate::Aside))) => {
+            effects.depart(entry, *fate)
+        }
+        (Phase::Placing, Step::Make(entry, new, size, is_last)) => {
+            effects.put(entry, Some((new, *size)), *is_last)
+        }
         (Phase::Placing, Step::Put(entry, is_last)) => effects.put(entry, None, *is_last),
         (Phase::Filling, _) => effects.fill(step, At::Name),
         _ => Ok(()),
@@ -219,80 +296,158 @@ impl Target<'_> {
         let open = || {
             let dir = make_directory(own, RUN)?;
             let is_apart = run.is_whole() && run.phase == Phase::Staging;
-            let root = if is_apart { make_directory(&dir, TREE)? } else { rustix::io::dup(&self.root)? };
+            let root = if is_apart {
+                make_directory(&dir, TREE)?
+            } else {
+                rustix::io::dup(&self.root)?
+            };
             let mut cursor = Cursor::new(&root, &make_directory(&dir, WAITING)?)?;
             cursor.follows_moves = matches!(run.phase, Phase::Taking | Phase::Removing);
             rustix::io::Result::Ok((dir, cursor))
         };
-        let ((dir, cursor), name) = (open().map_err(cannot("write in it"))?, &run.header.subject.to.name);
-        let label = if check_name(name.as_bytes()).is_ok() && !name.starts_with('.') { name.clone() } else { "unnamed".into() };
+        let ((dir, cursor), name) = (
+            open().map_err(cannot("write in it"))?,
+            &run.header.subject.to.name,
+        );
+        let label = if check_name(name.as_bytes()).is_ok() && !name.starts_with('.') {
+            name.clone()
+        } else {
+            "unnamed".into()
+        };
         let (is_torn, is_copy) = (self.state.is_torn, run.phase > Phase::Staging);
-        Ok(Work { dir, effects: Effects { cursor, tally: run.tally.clone(), own, label, is_torn, is_copy, file: None } })
+        Ok(Work {
+            dir,
+            effects: Effects {
+                cursor,
+                tally: run.tally.clone(),
+                own,
+                label,
+                is_torn,
+                is_copy,
+                file: None,
+            },
+        })
     }
 
     fn own(&self) -> Result<OwnedFd> {
         rustix::io::dup(&self.own).map_err(cannot("open it"))
     }
 
-    /// Makes all changes durable, and then a run's progress. The last step may take its reserve for that.
+    /// Makes all changes durable, and then a run's progress. The last step may take its reserve for
+    /// that.
     fn store_run(&mut self, run: &Run) -> Result<Instant> {
         self.state.run = Some(run.clone());
         loop {
             match self.save() {
-                Err(error) if errno(&error) == Some(Errno::NOSPC) && self.run_directory().is_ok_and(|dir| release(&dir)) => {}
+                Err(error)
+                    if errno(&error) == Some(Errno::NOSPC)
+                        && self.run_directory().is_ok_and(|dir| release(&dir)) => {}
                 saved => return saved.map(|()| Instant::now()),
             }
         }
     }
 
     pub(super) fn run_directory(&self) -> Result<OwnedFd> {
-        fs::openat(&self.own, RUN, tree::DIRECTORY, Mode::empty()).map_err(cannot("open its staging directory"))
+        fs::openat(&self.own, RUN, tree::DIRECTORY, Mode::empty())
+            .map_err(cannot("open its staging directory"))
     }
 
     fn new_run(&self, header: &Header, version: u32, phase: Phase) -> Run {
         let mut tally = self.state.tally.clone();
         if header.subject.from.is_none() {
-            tally = Tally { moved_aside: tally.moved_aside, ..Tally::default() };
-        } else if version > 1 && header.answers == step::sum_of(&tally.lacks) && header.source == self.state.numbered_by {
+            tally = Tally {
+                moved_aside: tally.moved_aside,
+                ..Tally::default()
+            };
+        } else if version > 1
+            && header.answers == step::sum_of(&tally.lacks)
+            && header.source == self.state.numbered_by
+        {
             // Only a comparison ends a doubt.
             tally.lacks.retain(|_, lack| lack.is_doubted);
-            tally
-                .lacks
-                .values_mut()
-                .for_each(|lack| *lack = Lack { is_doubted: true, note: lack.note.take(), ..Lack::default() });
-        } else if version > 1 && header.source != self.state.numbered_by && !tally.lacks.is_empty() {
-            tally.lacks = [(step::TOP, Lack { is_doubted: true, ..Lack::default() })].into();
+            tally.lacks.values_mut().for_each(|lack| {
+                *lack = Lack {
+                    is_doubted: true,
+                    note: lack.note.take(),
+                    ..Lack::default()
+                }
+            });
+        } else if version > 1 && header.source != self.state.numbered_by && !tally.lacks.is_empty()
+        {
+            tally.lacks = [(
+                step::TOP,
+                Lack {
+                    is_doubted: true,
+                    ..Lack::default()
+                },
+            )]
+            .into();
         }
-        Run { header: header.clone(), version, position: 0, phase, logs: [0; 2], applied: 0, needs: 0, is_full: false, tally }
+        Run {
+            header: header.clone(),
+            version,
+            position: 0,
+            phase,
+            logs: [0; 2],
+            applied: 0,
+            needs: 0,
+            is_full: false,
+            tally,
+        }
     }
 
     /// Records that a stream of version 1 has ended in place.
     pub(super) fn end_in_place(&mut self, header: &Header) -> Result<()> {
         self.state.running = None;
-        self.store_run(&self.new_run(header, 1, Phase::Done)).map(drop)
+        self.store_run(&self.new_run(header, 1, Phase::Done))
+            .map(drop)
     }
 
     fn no_space(&mut self, header: &Header, needed: u64) -> ReceiveError {
         let dropped = self.drop_run();
         let free = free_bytes(&self.own).ok().flatten().unwrap_or(0);
         let fits = self.step_bytes == 0 || header.bytes[0].saturating_add(header.bytes[1]) < free;
-        let (needed, may_fit_in_place) = (needed.max(free + BLOCK_BYTES), fits && header.purpose == Purpose::Stage);
-        dropped.err().unwrap_or(ReceiveError::NoSpace { needed, free, may_fit_in_place })
+        let (needed, may_fit_in_place) = (
+            needed.max(free + BLOCK_BYTES),
+            fits && header.purpose == Purpose::Stage,
+        );
+        dropped.err().unwrap_or(ReceiveError::NoSpace {
+            needed,
+            free,
+            may_fit_in_place,
+        })
     }
 
     /// Reads a stream to its end, or continues one. The caller has checked that it fits the target.
-    pub(super) fn stage(&mut self, stream: &mut Decoder<impl Read>, beginning: &Beginning) -> Result<()> {
-        let Beginning { header, version, skipped } = beginning;
-        let mut run = self.state.run.clone().unwrap_or_else(|| self.new_run(header, *version, Phase::Staging));
+    pub(super) fn stage(
+        &mut self,
+        stream: &mut Decoder<impl Read>,
+        beginning: &Beginning,
+    ) -> Result<()> {
+        let Beginning {
+            header,
+            version,
+            skipped,
+        } = beginning;
+        let mut run = self
+            .state
+            .run
+            .clone()
+            .unwrap_or_else(|| self.new_run(header, *version, Phase::Staging));
         let is_staged = run.header.purpose == Purpose::Stage && !run.is_whole();
         // Staged data for old files needs space twice: in the log, and in the files.
-        let needed = header.bytes[0].saturating_add(header.bytes[1].saturating_mul(1 + u64::from(is_staged)));
+        let needed = header.bytes[0]
+            .saturating_add(header.bytes[1].saturating_mul(1 + u64::from(is_staged)));
         // Under a snapshot, a stream in place frees nothing.
         let needs_all = is_staged || self.step_bytes > 0 && !run.is_whole();
         if self.state.run.is_none() {
             self.clear(RUN)?;
             self.use_spare();
-            if needs_all && free_bytes(&self.own).map_err(cannot("open it"))?.is_some_and(|free| free < needed) {
+            if needs_all
+                && free_bytes(&self.own)
+                    .map_err(cannot("open it"))?
+                    .is_some_and(|free| free < needed)
+            {
                 return Err(self.no_space(header, needed));
             }
         }
@@ -302,9 +457,14 @@ impl Target<'_> {
             _ => self.stage_steps(stream, &mut run, *skipped),
         };
         let Err(error) = staged else { return Ok(()) };
-        if matches!(errno(&error), Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG)) {
+        if matches!(
+            errno(&error),
+            Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG)
+        ) {
             if is_staged {
-                return Err(self.no_space(header, needed.max(stream.bytes.saturating_add(run.needs))));
+                return Err(
+                    self.no_space(header, needed.max(stream.bytes.saturating_add(run.needs)))
+                );
             }
             self.state.run.iter_mut().for_each(|run| run.is_full = true);
             let _ = self.save();
@@ -313,7 +473,12 @@ impl Target<'_> {
     }
 
     /// Stores a stream of version 1 as it is.
-    fn spool(&mut self, stream: &mut Decoder<impl Read>, run: &mut Run, skipped: u64) -> Result<()> {
+    fn spool(
+        &mut self,
+        stream: &mut Decoder<impl Read>,
+        run: &mut Run,
+        skipped: u64,
+    ) -> Result<()> {
         let dir = make_directory(&self.own, RUN).map_err(cannot("write in it"))?;
         let mut log = Log::open(&dir, LOGS[0], run.logs[0]).map_err(cannot("stage the stream"))?;
         let mut saved = self.store_run(run)?;
@@ -344,18 +509,27 @@ impl Target<'_> {
                 break;
             }
         }
-        log.append(&Record::End).and_then(|()| log.flush()).map(drop)
+        log.append(&Record::End)
+            .and_then(|()| log.flush())
+            .map(drop)
     }
 
-    fn stage_steps(&mut self, stream: &mut Decoder<impl Read>, run: &mut Run, skipped: u64) -> Result<()> {
+    fn stage_steps(
+        &mut self,
+        stream: &mut Decoder<impl Read>,
+        run: &mut Run,
+        skipped: u64,
+    ) -> Result<()> {
         if run.phase > Phase::Staging {
             self.change_names(run)?;
         }
         let own = self.own()?;
         let Work { dir, mut effects } = self.work(&own, run)?;
-        let open = |at: usize| Log::open(&dir, LOGS[at], run.logs[at]).map_err(cannot("stage the stream"));
+        let open =
+            |at: usize| Log::open(&dir, LOGS[at], run.logs[at]).map_err(cannot("stage the stream"));
         let (mut logs, mut number) = ([open(0)?, open(1)?], skipped);
-        // A stream that stays after it has filled the target must leave the space in which a later one drops it.
+        // A stream that stays after it has filled the target must leave the space in which a later
+        // one drops it.
         let mut has_spare = run.header.purpose == Purpose::Stage && !run.is_whole();
         let mut saved = self.store_run(run)?;
         loop {
@@ -363,21 +537,32 @@ impl Target<'_> {
             let (is_last, mut is_named) = (matches!(step, Ok(Step::End) | Err(_)), false);
             match &step {
                 Ok(Step::End) | Err(_) => {}
-                Ok(step) if effects.cursor.follow(step)? => logs.iter_mut().for_each(|log| match step {
-                    Step::Down(dir) => log.way.dirs.push(dir.clone()),
-                    _ => log.way.truncate(effects.cursor.way.dirs.len()),
-                }),
+                Ok(step) if effects.cursor.follow(step)? => {
+                    logs.iter_mut().for_each(|log| match step {
+                        Step::Down(dir) => log.way.dirs.push(dir.clone()),
+                        _ => log.way.truncate(effects.cursor.way.dirs.len()),
+                    })
+                }
                 Ok(_) if number < run.position => number += 1,
                 Ok(step) => {
-                    if matches!(step, Step::Write(..)) && !std::mem::replace(&mut has_spare, true) && !self.keep_spare() {
+                    if matches!(step, Step::Write(..))
+                        && !std::mem::replace(&mut has_spare, true)
+                        && !self.keep_spare()
+                    {
                         return Err(cannot("keep space for its state")(Errno::NOSPC));
                     }
                     let needs = match (run.phase, step) {
-                        (Phase::Staging, _) if run.is_whole() => stage_whole(&mut effects, &mut logs, step)?,
-                        (Phase::Staging, _) => stage_change(&mut effects, &mut logs, step)?,
-                        (_, Step::Write(..) | Step::Punch(..) | Step::Facts(..) | Step::Unreadable(..)) => {
-                            effects.fill(step, At::Name).map(|()| None)?
+                        (Phase::Staging, _) if run.is_whole() => {
+                            stage_whole(&mut effects, &mut logs, step)?
                         }
+                        (Phase::Staging, _) => stage_change(&mut effects, &mut logs, step)?,
+                        (
+                            _,
+                            Step::Write(..)
+                            | Step::Punch(..)
+                            | Step::Facts(..)
+                            | Step::Unreadable(..),
+                        ) => effects.fill(step, At::Name).map(|()| None)?,
                         _ => return Err(misfit("a name after its contents")),
                     };
                     run.needs += needs.map_or(0, |bytes| bytes + self.step_bytes);
@@ -388,7 +573,8 @@ impl Target<'_> {
             if is_last || is_named || saved.elapsed() >= self.save_every {
                 // A write that a file still holds back must precede the position.
                 effects.file = None;
-                (run.logs, run.tally) = ([logs[0].flush()?, logs[1].flush()?], effects.tally.clone());
+                (run.logs, run.tally) =
+                    ([logs[0].flush()?, logs[1].flush()?], effects.tally.clone());
                 if is_named || matches!(step, Ok(Step::End)) && run.phase == Phase::Staging {
                     self.judge_again(run)?;
                 }
@@ -410,14 +596,17 @@ impl Target<'_> {
         }
     }
 
-    /// Checks the old names once more. A stream can take days, and programs may have failed over to the copy during a break.
+    /// Checks the old names once more. A stream can take days, and programs may have failed over to
+    /// the copy during a break.
     fn judge_again(&self, run: &mut Run) -> Result<()> {
         let own = self.own()?;
         let Work { dir, mut effects } = self.work(&own, run)?;
         let mut log = read_log(&dir, LOGS[0])?;
         while log.bytes < run.logs[0] {
             let step = log.step().map_err(damaged)?;
-            if let (false, Step::Old(entry, Some(was), fate)) = (effects.cursor.follow(&step)?, &step) {
+            if let (false, Step::Old(entry, Some(was), fate)) =
+                (effects.cursor.follow(&step)?, &step)
+            {
                 effects.judge_again(entry, was, *fate)?;
             }
         }
@@ -431,18 +620,26 @@ impl Target<'_> {
         let Work { dir, mut effects } = self.work(&own, run)?;
         let (phase, at) = (run.phase, usize::from(run.phase == Phase::Filling));
         let (mut log, mut saved) = (read_log(&dir, LOGS[at])?, Instant::now());
-        let with_reserve = |effects: &mut Effects<'_>, step: &dyn Fn(&mut Effects<'_>) -> Result<()>| loop {
-            match step(effects) {
-                Err(error) if errno(&error) == Some(Errno::NOSPC) && release(&dir) => {}
-                done => return done,
-            }
-        };
+        let with_reserve =
+            |effects: &mut Effects<'_>, step: &dyn Fn(&mut Effects<'_>) -> Result<()>| loop {
+                match step(effects) {
+                    Err(error) if errno(&error) == Some(Errno::NOSPC) && release(&dir) => {}
+                    done => return done,
+                }
+            };
         if phase == Phase::Placing && run.is_whole() {
             let top = make_directory(&dir, TREE).map_err(cannot("open its staging directory"))?;
             for name in tree::names_in(&top).map_err(cannot("open its staging directory"))? {
                 with_reserve(&mut effects, &|effects| {
-                    let rename = || insist(&[(&self.root, &name)], || fs::renameat(&top, &name[..], &self.root, &name[..]));
-                    effects.displace(&self.root, &name).and_then(|()| rename()).map_err(cannot("move the new tree into it"))
+                    let rename = || {
+                        insist(&[(&self.root, &name)], || {
+                            fs::renameat(&top, &name[..], &self.root, &name[..])
+                        })
+                    };
+                    effects
+                        .displace(&self.root, &name)
+                        .and_then(|()| rename())
+                        .map_err(cannot("move the new tree into it"))
                 })?;
             }
         }
@@ -464,34 +661,47 @@ impl Target<'_> {
     }
 
     fn change_names(&mut self, run: &mut Run) -> Result<()> {
-        for (phase, next) in
-            [(Phase::Taking, Phase::Removing), (Phase::Removing, Phase::Placing), (Phase::Placing, Phase::Filling)]
-        {
+        for (phase, next) in [
+            (Phase::Taking, Phase::Removing),
+            (Phase::Removing, Phase::Placing),
+            (Phase::Placing, Phase::Filling),
+        ] {
             if run.phase == phase {
                 self.run_phase(run, next)?;
             }
         }
         // Later the removal of a waiting name would lift the flags that its inode has got.
-        tree::remove_all(&self.run_directory()?, WAITING.as_bytes()).map_err(cannot("empty its staging directory"))
+        tree::remove_all(&self.run_directory()?, WAITING.as_bytes())
+            .map_err(cannot("empty its staging directory"))
     }
 
-    /// Takes the space for the last step. A target that cannot allocate ahead must at least have it.
+    /// Takes the space for the last step. A target that cannot allocate ahead must at least have
+    /// it.
     fn reserve(&self, bytes: u64) -> Result<bool> {
         let dir = self.run_directory()?;
         let allocate = |file| fs::fallocate(&file, FallocateFlags::empty(), 0, bytes);
-        match if bytes == 0 { Ok(()) } else { open_reserve(&dir, OFlags::CREATE).and_then(allocate) } {
+        match if bytes == 0 {
+            Ok(())
+        } else {
+            open_reserve(&dir, OFlags::CREATE).and_then(allocate)
+        } {
             Ok(()) => Ok(true),
             Err(Errno::NOSPC | Errno::DQUOT) => Ok(false),
-            Err(_) => Ok(free_bytes(&dir).map_err(cannot("open it"))?.is_none_or(|free| free >= bytes)),
+            Err(_) => Ok(free_bytes(&dir)
+                .map_err(cannot("open it"))?
+                .is_none_or(|free| free >= bytes)),
         }
     }
 
-    /// Decides that the stream that [`Target::take`] has read to its end takes effect. [`Target::last_step`] must follow.
+    /// Decides that the stream that [`Target::take`] has read to its end takes effect.
+    /// [`Target::last_step`] must follow.
     ///
     /// # Errors
     /// `NoSpace` if the last step would lack space. The stream is then dropped.
     pub fn commit(&mut self) -> Result<()> {
-        let Some(mut run) = self.state.run.clone().filter(|run| !run.has_arrived()) else { return Ok(()) };
+        let Some(mut run) = self.state.run.clone().filter(|run| !run.has_arrived()) else {
+            return Ok(());
+        };
         if run.header.purpose == Purpose::InPlace {
             run.phase = Phase::Done;
             return self.store_run(&run).map(drop);
@@ -499,14 +709,22 @@ impl Target<'_> {
         if !self.reserve(run.needs)? {
             if run.is_whole() {
                 let _ = fs::unlinkat(self.run_directory()?, RESERVE, fs::AtFlags::empty());
-                self.store_run(&Run { is_full: true, ..run })?;
+                self.store_run(&Run {
+                    is_full: true,
+                    ..run
+                })?;
                 return Err(cannot("reserve space for its last step")(Errno::NOSPC));
             }
-            return Err(
-                self.no_space(&run.header, (run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0]))
-            );
+            return Err(self.no_space(
+                &run.header,
+                (run.logs.iter().sum::<u64>() + run.needs).saturating_add(run.header.bytes[0]),
+            ));
         }
-        run.phase = if run.is_whole() { Phase::Placing } else { Phase::Taking };
+        run.phase = if run.is_whole() {
+            Phase::Placing
+        } else {
+            Phase::Taking
+        };
         if run.version == 1 {
             self.clear(STAGING)?;
             self.state.running = Some((run.header.subject.clone(), 0));
@@ -514,13 +732,16 @@ impl Target<'_> {
         self.store_run(&run).map(drop)
     }
 
-    /// Applies a stream that has arrived, or continues that after a crash. The caller must then call [`Target::finish`].
-    /// Returns its subject and, for version 1, what the target has refused. Returns `None` if no stream has arrived.
+    /// Applies a stream that has arrived, or continues that after a crash. The caller must then
+    /// call [`Target::finish`]. Returns its subject and, for version 1, what the target has
+    /// refused. Returns `None` if no stream has arrived.
     ///
     /// # Errors
     /// If the target fails. Another call continues.
     pub fn last_step(&mut self) -> Result<Option<(Subject, Omissions)>> {
-        let Some(mut run) = self.state.run.clone().filter(Run::has_arrived) else { return Ok(None) };
+        let Some(mut run) = self.state.run.clone().filter(Run::has_arrived) else {
+            return Ok(None);
+        };
         let mut omissions = Omissions::default();
         if run.phase < Phase::Done && run.version == 1 {
             let dir = self.run_directory()?;
@@ -532,6 +753,8 @@ impl Target<'_> {
             self.run_phase(&mut run, Phase::Done)?;
         }
         // A snapshot of the copy must not keep the logs.
-        self.clear(RUN).and_then(|()| self.clear(STAGING)).map(|()| Some((run.header.subject, omissions)))
+        self.clear(RUN)
+            .and_then(|()| self.clear(STAGING))
+            .map(|()| Some((run.header.subject, omissions)))
     }
 }

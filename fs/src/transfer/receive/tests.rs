@@ -34,7 +34,9 @@ pub(super) fn risk_death() {
 }
 
 fn complete(target: &mut Target<'_>) -> Result<()> {
-    target.last_step()?.map_or(Ok(()), |(subject, _)| target.finish(&subject.to, &subject.dir))
+    target.last_step()?.map_or(Ok(()), |(subject, _)| {
+        target.finish(&subject.to, &subject.dir)
+    })
 }
 
 fn receive(target: &mut Target<'_>, stream: &[u8]) -> Result<()> {
@@ -67,8 +69,17 @@ impl Sandbox {
         let flags = rustix::fs::ioctl_getflags(&file).unwrap_or(IFlags::empty());
         Rights {
             owners: std::os::unix::fs::chown(&probe, Some(40_000), Some(40_000)).is_ok(),
-            devices: rustix::fs::mknodat(rustix::fs::CWD, device, rustix::fs::FileType::CharacterDevice, Mode::RUSR, 259).is_ok(),
-            flags: [flags | IFlags::APPEND, flags].iter().all(|flags| rustix::fs::ioctl_setflags(&file, *flags).is_ok()),
+            devices: rustix::fs::mknodat(
+                rustix::fs::CWD,
+                device,
+                rustix::fs::FileType::CharacterDevice,
+                Mode::RUSR,
+                259,
+            )
+            .is_ok(),
+            flags: [flags | IFlags::APPEND, flags]
+                .iter()
+                .all(|flags| rustix::fs::ioctl_setflags(&file, *flags).is_ok()),
         }
     }
 
@@ -77,9 +88,14 @@ impl Sandbox {
     }
 
     fn receive_in_place(&self, stream: &[u8]) -> Result<()> {
-        let ((mut stream, mut beginning), mut target) = (Decoder::begin(stream)?, Target::open(&self.copy(), NO_SYNC)?);
+        let ((mut stream, mut beginning), mut target) = (
+            Decoder::begin(stream)?,
+            Target::open(&self.copy(), NO_SYNC)?,
+        );
         beginning.header.purpose = Purpose::InPlace;
-        target.take(&mut stream, &beginning).and_then(|_| complete(&mut target))
+        target
+            .take(&mut stream, &beginning)
+            .and_then(|_| complete(&mut target))
     }
 
     fn restore(&self, stream: &[u8]) {
@@ -90,7 +106,10 @@ impl Sandbox {
 /// Applies the records of any stream of version 1, whatever the target has received.
 fn apply(target: &Target<'_>, stream: &[u8]) -> Result<()> {
     target.clear(STAGING)?;
-    let (mut stream, mut tree) = (Decoder::open(stream)?.0, Tree::new(&target.root, &target.own, STAGING).unwrap());
+    let (mut stream, mut tree) = (
+        Decoder::open(stream)?.0,
+        Tree::new(&target.root, &target.own, STAGING).unwrap(),
+    );
     loop {
         match stream.record()? {
             Record::End => return target.clear(STAGING),
@@ -115,15 +134,27 @@ struct Shown {
 
 type Listing = BTreeMap<record::Path, Shown>;
 
-async fn of_snapshot(f: &Fixture, snapshot: &Snapshot, dir: &record::Path, rights: Rights) -> Listing {
+async fn of_snapshot(
+    f: &Fixture,
+    snapshot: &Snapshot,
+    dir: &record::Path,
+    rights: Rights,
+) -> Listing {
     let view = f.fs.as_of(snapshot);
-    let (mut all, mut firsts) = (walk(&view, view.lookup_path(&dir.0).await.unwrap().ino).await, BTreeMap::new());
+    let (mut all, mut firsts) = (
+        walk(&view, view.lookup_path(&dir.0).await.unwrap().ino).await,
+        BTreeMap::new(),
+    );
     all.sort_by(|a, b| a.path.cmp(&b.path));
     let mut listing = Listing::new();
     for found in all {
         let inode = view.inode(found.ino).await.unwrap();
         let bytes = match inode.kind() {
-            FileKind::File => view.read_unnoticed(found.ino, 0, 1 << 20).await.unwrap().contiguous(),
+            FileKind::File => view
+                .read_unnoticed(found.ino, 0, 1 << 20)
+                .await
+                .unwrap()
+                .contiguous(),
             FileKind::Symlink => view.read_link(found.ino).await.unwrap(),
             _ => bytes::Bytes::new(),
         };
@@ -135,38 +166,75 @@ async fn of_snapshot(f: &Fixture, snapshot: &Snapshot, dir: &record::Path, right
             mtime: inode.mtime,
             flags: Flags::of(&inode).of_linux(),
             contents: (bytes.len(), blake3::hash(&bytes)),
-            xattrs: xattrs.into_iter().map(|(name, value)| (name, blake3::hash(&value))).collect(),
-            first: firsts.entry(found.ino).or_insert(found.path.clone()).clone(),
+            xattrs: xattrs
+                .into_iter()
+                .map(|(name, value)| (name, blake3::hash(&value)))
+                .collect(),
+            first: firsts
+                .entry(found.ino)
+                .or_insert(found.path.clone())
+                .clone(),
         };
         listing.insert(found.path, shown);
     }
     // Without the owner, the receiver drops the set-id bits.
-    listing.values_mut().filter(|_| !rights.owners).for_each(|shown| shown.mode &= !0o6000);
+    listing
+        .values_mut()
+        .filter(|_| !rights.owners)
+        .for_each(|shown| shown.mode &= !0o6000);
     listing
 }
 
 fn of_directory(top: &Path, rights: Rights) -> Listing {
-    let (mut pending, mut listing, mut firsts) = (std::collections::BTreeSet::from([path("")]), Listing::new(), BTreeMap::new());
+    let (mut pending, mut listing, mut firsts) = (
+        std::collections::BTreeSet::from([path("")]),
+        Listing::new(),
+        BTreeMap::new(),
+    );
     while let Some(inner) = pending.pop_first() {
         let at = top.join(OsStr::from_bytes(&inner.0));
         let (stat, mut buffer) = (at.symlink_metadata().unwrap(), [0; 4096]);
         if stat.is_dir() {
-            let names = at.read_dir().unwrap().map(|entry| inner.join(entry.unwrap().file_name().as_bytes()));
+            let names = at
+                .read_dir()
+                .unwrap()
+                .map(|entry| inner.join(entry.unwrap().file_name().as_bytes()));
             pending.extend(names.filter(record::Path::is_proper));
         }
-        let link = || at.read_link().map(|target| target.into_os_string().into_encoded_bytes()).unwrap_or_default();
-        let bytes = if stat.is_file() { std::fs::read(&at).unwrap() } else { link() };
-        let flags =
-            (stat.is_file() || stat.is_dir()).then(|| rustix::fs::ioctl_getflags(File::open(&at).unwrap()).ok()).flatten();
-        let mut value = |name: &str| rustix::fs::lgetxattr(&at, name, &mut buffer).ok().map(|len| blake3::hash(&buffer[..len]));
+        let link = || {
+            at.read_link()
+                .map(|target| target.into_os_string().into_encoded_bytes())
+                .unwrap_or_default()
+        };
+        let bytes = if stat.is_file() {
+            std::fs::read(&at).unwrap()
+        } else {
+            link()
+        };
+        let flags = (stat.is_file() || stat.is_dir())
+            .then(|| rustix::fs::ioctl_getflags(File::open(&at).unwrap()).ok())
+            .flatten();
+        let mut value = |name: &str| {
+            rustix::fs::lgetxattr(&at, name, &mut buffer)
+                .ok()
+                .map(|len| blake3::hash(&buffer[..len]))
+        };
         let shown = Shown {
             mode: stat.mode() & if rights.owners { !0 } else { !0o6000 },
             owner: rights.owners.then_some((stat.uid(), stat.gid())),
             rdev: stat.rdev(),
-            mtime: Time { seconds: stat.mtime(), nanos: stat.mtime_nsec() as u32 },
-            flags: flags.map_or(0, |flags| (flags & (IFlags::IMMUTABLE | IFlags::APPEND)).bits()),
+            mtime: Time {
+                seconds: stat.mtime(),
+                nanos: stat.mtime_nsec() as u32,
+            },
+            flags: flags.map_or(0, |flags| {
+                (flags & (IFlags::IMMUTABLE | IFlags::APPEND)).bits()
+            }),
             contents: (bytes.len(), blake3::hash(&bytes)),
-            xattrs: ["user.a", "user.b"].into_iter().filter_map(|name| Some((name.into(), value(name)?))).collect(),
+            xattrs: ["user.a", "user.b"]
+                .into_iter()
+                .filter_map(|name| Some((name.into(), value(name)?)))
+                .collect(),
             first: firsts.entry(stat.ino()).or_insert(inner.clone()).clone(),
         };
         listing.insert(inner, shown);
@@ -174,15 +242,29 @@ fn of_directory(top: &Path, rights: Rights) -> Listing {
     listing
 }
 
-async fn assert_equal(f: &Fixture, snapshot: &Snapshot, scope: &Scope, sandbox: &Sandbox, case: &str) {
-    let (wanted, got) =
-        (of_snapshot(f, snapshot, &scope.dir, sandbox.rights()).await, of_directory(&sandbox.copy(), sandbox.rights()));
+async fn assert_equal(
+    f: &Fixture,
+    snapshot: &Snapshot,
+    scope: &Scope,
+    sandbox: &Sandbox,
+    case: &str,
+) {
+    let (wanted, got) = (
+        of_snapshot(f, snapshot, &scope.dir, sandbox.rights()).await,
+        of_directory(&sandbox.copy(), sandbox.rights()),
+    );
     for name in wanted.keys().chain(got.keys()) {
-        assert_eq!(wanted.get(name), got.get(name), "{name} of {} in {case}", snapshot.title.name);
+        assert_eq!(
+            wanted.get(name),
+            got.get(name),
+            "{name} of {} in {case}",
+            snapshot.title.name
+        );
     }
 }
 
-/// Cuts a stream in place twice. Each time the receiver also forgets some records, as after a crash.
+/// Cuts a stream in place twice. Each time the receiver also forgets some records, as after a
+/// crash.
 async fn receive_in_parts(
     f: &Fixture,
     sides: (Option<&Snapshot>, &Snapshot),
@@ -193,24 +275,47 @@ async fn receive_in_parts(
     let mut stream = f.try_stream(sides, scope, 0).await.unwrap();
     let all = records(&stream).unwrap();
     for _ in 0..2 {
-        let error = sandbox.receive_in_place(&stream[..random.below(stream.len() as u64) as usize]).unwrap_err();
+        let error = sandbox
+            .receive_in_place(&stream[..random.below(stream.len() as u64) as usize])
+            .unwrap_err();
         assert!(error.is_of_stream(), "{error}");
         let mut target = Target::open(&sandbox.copy(), NO_SYNC)?;
-        let Some((_, position)) = &mut target.state.running else { continue };
-        let since_barrier = all[..*position as usize].iter().rev().take_while(|record| **record != Record::Barrier).count();
+        let Some((_, position)) = &mut target.state.running else {
+            continue;
+        };
+        let since_barrier = all[..*position as usize]
+            .iter()
+            .rev()
+            .take_while(|record| **record != Record::Barrier)
+            .count();
         *position -= random.below(since_barrier as u64 + 1);
-        stream = f.try_stream(sides, scope, random.below(2) * *position).await.unwrap();
+        stream = f
+            .try_stream(sides, scope, random.below(2) * *position)
+            .await
+            .unwrap();
         target.save()?;
     }
     sandbox.receive_in_place(&stream)
 }
 
-/// Odd seeds send a subtree, and half of all cut their streams. At the end, restores return to older snapshots.
+/// Odd seeds send a subtree, and half of all cut their streams. At the end, restores return to
+/// older snapshots.
 #[tokio::test]
 async fn random_trees_arrive_equal() {
     for seed in 0..std::env::var("FS_TRANSFER_SEEDS").map_or(8, |seeds| seeds.parse().unwrap()) {
-        let (f, sandbox, mut random, case) = (fixture(&[6000]).await, Sandbox::new(), Prng::new(seed), format!("seed {seed}"));
-        let (scope, rights) = (Scope { dir: path(["", "sub"][seed as usize % 2]), only: None }, sandbox.rights());
+        let (f, sandbox, mut random, case) = (
+            fixture(&[6000]).await,
+            Sandbox::new(),
+            Prng::new(seed),
+            format!("seed {seed}"),
+        );
+        let (scope, rights) = (
+            Scope {
+                dir: path(["", "sub"][seed as usize % 2]),
+                only: None,
+            },
+            sandbox.rights(),
+        );
         for dir in ["sub", "sub/a", "sub/b"] {
             f.make_at(dir, NewNode::Directory).await;
         }
@@ -222,7 +327,9 @@ async fn random_trees_arrive_equal() {
             let to = f.snap();
             f.churn(&mut random, 10, rights, &["sub"]).await;
             let received = match seed % 4 {
-                0 | 1 => sandbox.receive(&f.try_stream((sent.last(), &to), &scope, 0).await.unwrap()),
+                0 | 1 => {
+                    sandbox.receive(&f.try_stream((sent.last(), &to), &scope, 0).await.unwrap())
+                }
                 _ => receive_in_parts(&f, (sent.last(), &to), &scope, &sandbox, &mut random).await,
             };
             received.unwrap_or_else(|error| panic!("{error} for {} in {case}", to.title.name));
@@ -230,8 +337,19 @@ async fn random_trees_arrive_equal() {
             sent.push(to);
         }
         for (from, to) in [(4, 3), (3, 0), (0, 4)] {
-            sandbox.restore(&f.try_stream((Some(&sent[from]), &sent[to]), &scope, 0).await.unwrap());
-            assert_equal(&f, &sent[to], &scope, &sandbox, &format!("a restore of {case}")).await;
+            sandbox.restore(
+                &f.try_stream((Some(&sent[from]), &sent[to]), &scope, 0)
+                    .await
+                    .unwrap(),
+            );
+            assert_equal(
+                &f,
+                &sent[to],
+                &scope,
+                &sandbox,
+                &format!("a restore of {case}"),
+            )
+            .await;
         }
     }
 }
@@ -239,18 +357,31 @@ async fn random_trees_arrive_equal() {
 /// The directories have several leaves, and one becomes the top.
 #[tokio::test]
 async fn large_directories_swap_and_shrink() {
-    let (f, sandbox, scope) = (fixture(&[6000]).await, Sandbox::new(), Scope { dir: path("top"), only: None });
+    let (f, sandbox, scope) = (
+        fixture(&[6000]).await,
+        Sandbox::new(),
+        Scope {
+            dir: path("top"),
+            only: None,
+        },
+    );
     for dir in ["top", "top/a", "top/b"] {
         f.make_at(dir, NewNode::Directory).await;
     }
     for number in 0..300 {
-        f.make_at(&format!("top/a/{number:040}"), NewNode::File).await;
+        f.make_at(&format!("top/a/{number:040}"), NewNode::File)
+            .await;
     }
     let mut last = None;
     for step in 0..3 {
         if step == 1 {
             for number in (0..300).step_by(7) {
-                f.move_to(&format!("top/a/{number:040}"), &format!("top/b/{}", number % 5), RenameFlags::Replace).await;
+                f.move_to(
+                    &format!("top/a/{number:040}"),
+                    &format!("top/b/{}", number % 5),
+                    RenameFlags::Replace,
+                )
+                .await;
             }
             f.move_to("top/a", "top/b", RenameFlags::Exchange).await;
         } else if step == 2 {
@@ -259,7 +390,9 @@ async fn large_directories_swap_and_shrink() {
             f.move_to("next", "top", RenameFlags::Replace).await;
         }
         let to = f.snap();
-        sandbox.receive(&f.try_stream((last.as_ref(), &to), &scope, 0).await.unwrap()).unwrap();
+        sandbox
+            .receive(&f.try_stream((last.as_ref(), &to), &scope, 0).await.unwrap())
+            .unwrap();
         assert_equal(&f, &to, &scope, &sandbox, "the swaps").await;
         last = Some(to);
     }
@@ -279,15 +412,33 @@ async fn a_target_refuses_streams_that_misfit() {
     refuses(stream(None, &a).await, "needs an empty directory");
     std::fs::remove_file(sandbox.copy().join("mine")).unwrap();
     refuses(stream(Some(&a), &b).await, "without --from");
-    refuses(f.try_stream((None, &a), &whole, 1).await.unwrap(), "--resume 0");
+    refuses(
+        f.try_stream((None, &a), &whole, 1).await.unwrap(),
+        "--resume 0",
+    );
     assert_eq!(sandbox.copy().read_dir().unwrap().count(), 0);
     sandbox.receive(&stream(None, &a).await).unwrap();
     refuses(stream(Some(&b), &c).await, "--from s1");
-    refuses(f.try_stream((Some(&a), &b), &Scope { dir: path("d"), only: None }, 0).await.unwrap(), "--dir");
+    refuses(
+        f.try_stream(
+            (Some(&a), &b),
+            &Scope {
+                dir: path("d"),
+                only: None,
+            },
+            0,
+        )
+        .await
+        .unwrap(),
+        "--dir",
+    );
     let next = stream(Some(&a), &b).await;
     refuses(next[..next.len() - 1].to_vec(), "cut off");
     refuses(stream(Some(&a), &c).await, "FS@s2 --from s1 --resume 1");
-    Target::open(&sandbox.copy(), NO_SYNC).unwrap().forget_stream().unwrap();
+    Target::open(&sandbox.copy(), NO_SYNC)
+        .unwrap()
+        .forget_stream()
+        .unwrap();
     assert_eq!(TargetState::of(&sandbox.copy()).unwrap().partial(), None);
     let _other = Target::open(&sandbox.copy(), NO_SYNC).unwrap();
     refuses(next, "another stream");
@@ -299,15 +450,47 @@ async fn restoring_one_name_spares_the_others() {
     let files = [f.file(b"wanted").await, f.file(b"other").await];
     let old = f.snap();
     for file in files {
-        f.fs.set_attributes(&crate::Caller::default(), file, SetAttributes { size: Some(9), ..Default::default() })
-            .await
-            .unwrap();
+        f.fs.set_attributes(
+            &crate::Caller::default(),
+            file,
+            SetAttributes {
+                size: Some(9),
+                ..Default::default()
+            },
+        )
+        .await
+        .unwrap();
     }
     f.move_to("wanted", "moved", RenameFlags::Replace).await;
     let new = f.snap();
-    sandbox.receive(&f.try_stream((None, &new), &Scope::default(), 0).await.unwrap()).unwrap();
-    sandbox.restore(&f.try_stream((Some(&new), &old), &Scope { dir: path(""), only: Some("wanted".into()) }, 0).await.unwrap());
-    assert_eq!(["wanted", "other", "moved"].map(|name| sandbox.copy().join(name).metadata().unwrap().len()), [0, 9, 9]);
+    sandbox
+        .receive(
+            &f.try_stream((None, &new), &Scope::default(), 0)
+                .await
+                .unwrap(),
+        )
+        .unwrap();
+    sandbox.restore(
+        &f.try_stream(
+            (Some(&new), &old),
+            &Scope {
+                dir: path(""),
+                only: Some("wanted".into()),
+            },
+            0,
+        )
+        .await
+        .unwrap(),
+    );
+    assert_eq!(
+        ["wanted", "other", "moved"].map(|name| sandbox
+            .copy()
+            .join(name)
+            .metadata()
+            .unwrap()
+            .len()),
+        [0, 9, 9]
+    );
 }
 
 /// No file system takes such a long symbolic link.
@@ -316,33 +499,96 @@ fn force_skips_a_refused_file_for_good() {
     let sandbox = Sandbox::new();
     let receive = |may_skip, records: &[Record]| {
         let (mut encoder, subject) = (Encoder::default(), Subject::default());
-        assert!([&[Record::Begin(subject.clone(), 0)], records, &[Record::End]].concat().iter().all(|own| encoder.add(own)));
+        assert!(
+            [
+                &[Record::Begin(subject.clone(), 0)],
+                records,
+                &[Record::End]
+            ]
+            .concat()
+            .iter()
+            .all(|own| encoder.add(own))
+        );
         let mut target = Target::open(&sandbox.copy(), NO_SYNC)?;
         target.may_skip = may_skip;
-        target.receive(&mut Decoder::open(&encoder.bytes[..])?.0, &subject, 0).map(|omissions| omissions.skipped.map(|all| all.0))
+        target
+            .receive(&mut Decoder::open(&encoder.bytes[..])?.0, &subject, 0)
+            .map(|omissions| omissions.skipped.map(|all| all.0))
     };
-    let make = |name, kind, target: &str| Record::Make(path(name), NewInode { kind, rdev: 0, target: path(target).0 });
-    let records = [make("bad", FileKind::Symlink, &"x".repeat(5000)), make("good", FileKind::File, "")];
-    assert!(matches!(receive(false, &records), Err(ReceiveError::File(..))));
+    let make = |name, kind, target: &str| {
+        Record::Make(
+            path(name),
+            NewInode {
+                kind,
+                rdev: 0,
+                target: path(target).0,
+            },
+        )
+    };
+    let records = [
+        make("bad", FileKind::Symlink, &"x".repeat(5000)),
+        make("good", FileKind::File, ""),
+    ];
+    assert!(matches!(
+        receive(false, &records),
+        Err(ReceiveError::File(..))
+    ));
     assert_eq!(receive(true, &records).unwrap(), Some(1));
     assert!(sandbox.copy().join("good").exists());
-    assert_eq!(receive(false, &[&records[..], &[Record::Facts(path("bad"), Facts::default())]].concat()).unwrap(), Some(1));
+    assert_eq!(
+        receive(
+            false,
+            &[
+                &records[..],
+                &[Record::Facts(path("bad"), Facts::default())]
+            ]
+            .concat()
+        )
+        .unwrap(),
+        Some(1)
+    );
 
-    let beyond = [Record::Facts(path("bad"), Facts::default()), Record::Write(path("good"), i64::MAX as u64, "x".into())];
-    assert_eq!(receive(false, &[records.clone(), beyond].concat()).unwrap(), Some(1));
+    let beyond = [
+        Record::Facts(path("bad"), Facts::default()),
+        Record::Write(path("good"), i64::MAX as u64, "x".into()),
+    ];
+    assert_eq!(
+        receive(false, &[records.clone(), beyond].concat()).unwrap(),
+        Some(1)
+    );
     assert!(!sandbox.copy().join("good").exists());
 
     // The stream continues, so these records follow the four that the target has.
     let then = |last: &[Record]| receive(false, &[&records[..], &records, last].concat());
-    let skipped = [Record::Write(path("bad"), 0, "x".into()), Record::Remove(path("bad/below"))];
+    let skipped = [
+        Record::Write(path("bad"), 0, "x".into()),
+        Record::Remove(path("bad/below")),
+    ];
     assert_eq!(then(&skipped).unwrap(), Some(1));
-    let linked = [make("one", FileKind::File, ""), Record::Hold(path("one"), 6), Record::Put(path("bad/other"), 6)];
+    let linked = [
+        make("one", FileKind::File, ""),
+        Record::Hold(path("one"), 6),
+        Record::Put(path("bad/other"), 6),
+    ];
     let skipped = [&skipped[..], &linked].concat();
     assert_eq!(then(&skipped).unwrap(), Some(1));
-    let moved = [make("tree", FileKind::Directory, ""), Record::Take(path("tree"), 7), Record::Put(path("bad/tree"), 7)];
-    assert!(matches!(then(&[&skipped[..], &moved].concat()), Err(ReceiveError::File(..))));
-    let stays = [make("dir", FileKind::Directory, ""), Record::Write(path("dir"), 0, "x".into())];
-    assert!(matches!(then(&[&skipped[..], &stays].concat()), Err(ReceiveError::Target(..))));
+    let moved = [
+        make("tree", FileKind::Directory, ""),
+        Record::Take(path("tree"), 7),
+        Record::Put(path("bad/tree"), 7),
+    ];
+    assert!(matches!(
+        then(&[&skipped[..], &moved].concat()),
+        Err(ReceiveError::File(..))
+    ));
+    let stays = [
+        make("dir", FileKind::Directory, ""),
+        Record::Write(path("dir"), 0, "x".into()),
+    ];
+    assert!(matches!(
+        then(&[&skipped[..], &stays].concat()),
+        Err(ReceiveError::Target(..))
+    ));
 }
 
 /// The target has a symbolic link to a directory beside it, and one to a file there.
@@ -353,11 +599,28 @@ fn no_record_reaches_outside_the_target() {
     std::fs::create_dir(&outside).unwrap();
     std::fs::write(outside.join("f"), "mine").unwrap();
     let before = of_directory(&outside, rights);
-    let node = |kind, target: &str| NewInode { kind, rdev: 0, target: path(target).0 };
-    let facts = Facts { mode: 0o777, uid: 7, xattrs: [(b"user.a".into(), "x".into())].into(), ..Facts::default() };
+    let node = |kind, target: &str| NewInode {
+        kind,
+        rdev: 0,
+        target: path(target).0,
+    };
+    let facts = Facts {
+        mode: 0o777,
+        uid: 7,
+        xattrs: [(b"user.a".into(), "x".into())].into(),
+        ..Facts::default()
+    };
     let absolute = outside.join("f").display().to_string();
-    let leaving =
-        ["..", "../outside/f", "../outside/new", &absolute, "dir/f", "dir/new", "dir/../outside/f", ".pulsar-receive/x"];
+    let leaving = [
+        "..",
+        "../outside/f",
+        "../outside/new",
+        &absolute,
+        "dir/f",
+        "dir/new",
+        "dir/../outside/f",
+        ".pulsar-receive/x",
+    ];
     for text in leaving.into_iter().chain(["file", "dir", "dir/", "dir/."]) {
         let at = || path(text);
         let attempts = [
@@ -366,24 +629,40 @@ fn no_record_reaches_outside_the_target() {
             vec![Record::Facts(at(), facts.clone())],
             vec![Record::Make(at(), node(FileKind::File, ""))],
             vec![Record::Link(at(), path("own"))],
-            vec![Record::Link(path("alias"), at()), Record::Write(path("alias"), 0, "theirs".into())],
-            vec![Record::Hold(at(), 1), Record::Put(path("alias"), 1), Record::Facts(path("alias"), facts.clone())],
+            vec![
+                Record::Link(path("alias"), at()),
+                Record::Write(path("alias"), 0, "theirs".into()),
+            ],
+            vec![
+                Record::Hold(at(), 1),
+                Record::Put(path("alias"), 1),
+                Record::Facts(path("alias"), facts.clone()),
+            ],
             vec![Record::Hold(path("own"), 1), Record::Put(at(), 1)],
             vec![Record::Take(at(), 1)],
             vec![Record::Remove(at())],
         ];
         for attempt in attempts {
-            let links = [("dir", "../outside"), ("file", "../outside/f")].map(|(name, to)| (name, node(FileKind::Symlink, to)));
-            let made =
-                links.into_iter().chain([("own", node(FileKind::File, ""))]).map(|(name, new)| Record::Make(path(name), new));
+            let links = [("dir", "../outside"), ("file", "../outside/f")]
+                .map(|(name, to)| (name, node(FileKind::Symlink, to)));
+            let made = links
+                .into_iter()
+                .chain([("own", node(FileKind::File, ""))])
+                .map(|(name, new)| Record::Make(path(name), new));
             let mut encoder = Encoder::default();
-            let all = [Record::Begin(Subject::default(), 0)].into_iter().chain(made).chain(attempt.clone()).chain([Record::End]);
+            let all = [Record::Begin(Subject::default(), 0)]
+                .into_iter()
+                .chain(made)
+                .chain(attempt.clone())
+                .chain([Record::End]);
             assert!(all.into_iter().all(|record| encoder.add(&record)));
             let target = Target::open(&sandbox.copy(), NO_SYNC).unwrap();
             let result = apply(&target, &encoder.bytes);
             assert!(result.is_err() || !leaving.contains(&text), "{attempt:?}");
             assert_eq!(of_directory(&outside, rights), before, "{attempt:?}");
-            ["dir", "file", "own", "alias"].iter().for_each(|name| tree::remove_all(&target.root, name.as_bytes()).unwrap());
+            ["dir", "file", "own", "alias"]
+                .iter()
+                .for_each(|name| tree::remove_all(&target.root, name.as_bytes()).unwrap());
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The second pass of a check: decides what is wrong with a suspect, if anything.
 //!
-//! Invariant: it reports a contradiction only if it has seen both sides while it held the tokens of both.
+//! Invariant: it reports a contradiction only if it has seen both sides while it held the tokens of
+//! both.
 
 use super::survey::Accounts;
 use super::walk::{Part, Place, Pointer, Walk, claim, way_up};
@@ -26,7 +27,13 @@ pub(super) struct Examiner<'a> {
 
 impl<'a> Examiner<'a> {
     pub(super) fn new(fs: &'a FileSystem, suspects: &'a Accounts, report: &'a mut Report) -> Self {
-        Examiner { fs, source: Source::disk(fs.disk()), sizes: Sizes::of(fs.disk()), suspects, report }
+        Examiner {
+            fs,
+            source: Source::disk(fs.disk()),
+            sizes: Sizes::of(fs.disk()),
+            suspects,
+            report,
+        }
     }
 
     /// Whether blocks are part of the file system, which may have grown meanwhile.
@@ -35,13 +42,20 @@ impl<'a> Examiner<'a> {
     }
 
     async fn tokens(&self, inodes: &[Ino]) -> Result<TokenSet> {
-        let wants: Vec<Want> =
-            inodes.iter().filter(|ino| self.exist(ino.block(), 1)).map(|ino| (ino.object(), Mode::Shared)).collect();
+        let wants: Vec<Want> = inodes
+            .iter()
+            .filter(|ino| self.exist(ino.block(), 1))
+            .map(|ino| (ino.object(), Mode::Shared))
+            .collect();
         self.fs.tokens(&wants).await
     }
 
     async fn load(&self, ino: Ino) -> Result<Inode> {
-        if self.exist(ino.block(), 1) { load(self.source, ino).await } else { Err(FsError::Stale) }
+        if self.exist(ino.block(), 1) {
+            load(self.source, ino).await
+        } else {
+            Err(FsError::Stale)
+        }
     }
 
     /// Examines blocks whose tags name this owner.
@@ -71,10 +85,13 @@ impl<'a> Examiner<'a> {
             }
         };
         drop(tokens);
-        let (mut walk, mut records, mut has_names) = (Walk::new(&inode, self.fs.hash), Vec::new(), false);
+        let (mut walk, mut records, mut has_names) =
+            (Walk::new(&inode, self.fs.hash), Vec::new(), false);
         while let Some(part) = walk.next(self.fs.disk()).await? {
             records.extend(part.records);
-            part.problems.into_iter().for_each(|problem| self.report.add(ino, problem));
+            part.problems
+                .into_iter()
+                .for_each(|problem| self.report.add(ino, problem));
             for pointer in part.pointers {
                 self.pointer(ino, part.place, pointer).await?;
             }
@@ -85,7 +102,9 @@ impl<'a> Examiner<'a> {
             }
             tell();
         }
-        walk.miscount().into_iter().for_each(|problem| self.report.add(ino, problem));
+        walk.miscount()
+            .into_iter()
+            .for_each(|problem| self.report.add(ino, problem));
         if ino == self.fs.root() || inode.is_quota_file() || inode.age.until.is_some() {
             Ok(())
         } else if inode.is_orphan() {
@@ -95,11 +114,14 @@ impl<'a> Examiner<'a> {
         }
     }
 
-    /// Examines only the structures of an inode, and the tags of the first `blocks` blocks of each pointer.
+    /// Examines only the structures of an inode, and the tags of the first `blocks` blocks of each
+    /// pointer.
     pub(super) async fn pointers(&mut self, inode: &Inode, blocks: u32) -> Result<()> {
         let mut walk = Walk::new(inode, self.fs.hash);
         while let Some(part) = walk.next(self.fs.disk()).await? {
-            part.problems.into_iter().for_each(|problem| self.report.add(inode.ino, problem));
+            part.problems
+                .into_iter()
+                .for_each(|problem| self.report.add(inode.ino, problem));
             for mut pointer in part.pointers {
                 pointer.blocks.len = blocks.min(pointer.blocks.len);
                 self.pointer(inode.ino, part.place, pointer).await?;
@@ -108,22 +130,43 @@ impl<'a> Examiner<'a> {
         Ok(())
     }
 
-    /// The blocks of a pointer whose tags disagree with it. The pointer has at most `TAGS_MAX` blocks.
+    /// The blocks of a pointer whose tags disagree with it. The pointer has at most `TAGS_MAX`
+    /// blocks.
     async fn mismatches(&self, Pointer { blocks, tag }: Pointer) -> Result<Vec<BlockNo>> {
         let tags = match self.exist(blocks.start, blocks.len) {
-            true => damage(self.fs.disk().tags(blocks.start, blocks.len).await.map_err(FsError::from))?.unwrap_or_default(),
+            true => damage(
+                self.fs
+                    .disk()
+                    .tags(blocks.start, blocks.len)
+                    .await
+                    .map_err(FsError::from),
+            )?
+            .unwrap_or_default(),
             false => Vec::new(),
         };
-        let differs = |(_, n): &(BlockNo, u32)| tags.get(*n as usize).copied().map(claim) != Some(claim(tag.nth(*n)));
-        Ok(blocks.blocks().zip(0..).filter(differs).map(|(block, _)| block).collect())
+        let differs = |(_, n): &(BlockNo, u32)| {
+            tags.get(*n as usize).copied().map(claim) != Some(claim(tag.nth(*n)))
+        };
+        Ok(blocks
+            .blocks()
+            .zip(0..)
+            .filter(differs)
+            .map(|(block, _)| block)
+            .collect())
     }
 
     /// Compares a pointer with the tags, and reports its first wrong block.
     async fn pointer(&mut self, ino: Ino, place: Place, pointer: Pointer) -> Result<()> {
         let Extent { start, len } = pointer.blocks;
         for n in (0..len).step_by(TAGS_MAX as usize) {
-            let blocks = Extent { start: BlockNo::new(start.mirror, start.index + n), len: TAGS_MAX.min(len - n) };
-            let piece = Pointer { blocks, tag: pointer.tag.nth(n) };
+            let blocks = Extent {
+                start: BlockNo::new(start.mirror, start.index + n),
+                len: TAGS_MAX.min(len - n),
+            };
+            let piece = Pointer {
+                blocks,
+                tag: pointer.tag.nth(n),
+            };
             if self.mismatches(piece).await?.is_empty() {
                 continue;
             }
@@ -131,22 +174,44 @@ impl<'a> Examiner<'a> {
             self.fs.show_in_tags(ino).await?;
             let _tokens = self.tokens(&[ino]).await?;
             self.fs.show_in_tags(ino).await?;
-            let Ok(inode) = damage(load_even_removed(self.source, ino).await)? else { break };
+            let Ok(inode) = damage(load_even_removed(self.source, ino).await)? else {
+                break;
+            };
             let current = Part::read(self.source, &inode, place).await?.pointers;
-            let is_current = |block: &BlockNo| current.iter().any(|now| now.claim_on(*block) == piece.claim_on(*block));
+            let is_current = |block: &BlockNo| {
+                current
+                    .iter()
+                    .any(|now| now.claim_on(*block) == piece.claim_on(*block))
+            };
             if let Some(block) = self.mismatches(piece).await?.into_iter().find(is_current) {
-                let in_history = Problem::History(FsError::corrupt(block, "it does not belong there"));
-                self.report.add(ino, if let Place::History(_) = place { in_history } else { Problem::WrongPointer(block) });
+                let in_history =
+                    Problem::History(FsError::corrupt(block, "it does not belong there"));
+                self.report.add(
+                    ino,
+                    if let Place::History(_) = place {
+                        in_history
+                    } else {
+                        Problem::WrongPointer(block)
+                    },
+                );
                 break;
             }
         }
         Ok(())
     }
 
-    /// The entries of a directory under a hash; none if they are unreadable. The caller must hold the directory's token.
+    /// The entries of a directory under a hash; none if they are unreadable. The caller must hold
+    /// the directory's token.
     async fn entries(&self, dir: Ino, hash: u64) -> Result<Vec<Entry>> {
-        let Some(dir) = damage(self.load(dir).await)?.ok().filter(Inode::is_directory) else { return Ok(Vec::new()) };
-        Ok(damage(directory::bucket(self.source, &dir, hash).await)?.map(|(bucket, _)| bucket.entries).unwrap_or_default())
+        let Some(dir) = damage(self.load(dir).await)?
+            .ok()
+            .filter(Inode::is_directory)
+        else {
+            return Ok(Vec::new());
+        };
+        Ok(damage(directory::bucket(self.source, &dir, hash).await)?
+            .map(|(bucket, _)| bucket.entries)
+            .unwrap_or_default())
     }
 
     /// Judges a name. Returns the type of the inode that it leads to.
@@ -163,18 +228,36 @@ impl<'a> Examiner<'a> {
                 continue;
             }
             let found = async {
-                let inode =
-                    if self.exist(entry.ino.block(), 1) { self.fs.load_tagged(entry.ino).await? } else { return Ok(None) };
-                let has_record = damage(parents::contains(self.source, &inode, entry.record(dir.ino, listed.hash)).await)?;
+                let inode = if self.exist(entry.ino.block(), 1) {
+                    self.fs.load_tagged(entry.ino).await?
+                } else {
+                    return Ok(None);
+                };
+                let has_record = damage(
+                    parents::contains(self.source, &inode, entry.record(dir.ino, listed.hash))
+                        .await,
+                )?;
                 // Damaged parent records are an issue of the inode.
-                Ok((inode.generation == entry.generation && has_record.unwrap_or(true)).then(|| inode.kind()))
+                Ok(
+                    (inode.generation == entry.generation && has_record.unwrap_or(true))
+                        .then(|| inode.kind()),
+                )
             };
-            let name = Name { hash: listed.hash, entry: entry.clone() };
+            let name = Name {
+                hash: listed.hash,
+                entry: entry.clone(),
+            };
             match damage(found.await)? {
                 Ok(Some(kind)) if kind == entry.kind => winner = Some(kind),
-                Ok(Some(_)) => self.report.add(dir.ino, Problem::WrongEntry(name, "has the type of another inode")),
-                Ok(None) | Err(FsError::Stale) if !is_settled(entry, &entries) || dir.is_orphan() => {}
-                Ok(None) | Err(FsError::Stale) => self.report.add(dir.ino, Problem::EntryWithoutInode(name)),
+                Ok(Some(_)) => self.report.add(
+                    dir.ino,
+                    Problem::WrongEntry(name, "has the type of another inode"),
+                ),
+                Ok(None) | Err(FsError::Stale)
+                    if !is_settled(entry, &entries) || dir.is_orphan() => {}
+                Ok(None) | Err(FsError::Stale) => {
+                    self.report.add(dir.ino, Problem::EntryWithoutInode(name))
+                }
                 Err(_) => self.report.add(dir.ino, Problem::DamagedEntry(name)),
             }
         }
@@ -183,21 +266,36 @@ impl<'a> Examiner<'a> {
 
     async fn orphan(&mut self, inode: &Inode, has_names: bool) -> Result<()> {
         let _tokens = self.fs.tokens(&[(inode.object(), Mode::Exclusive)]).await?;
-        let is_open = self.fs.is_open(inode.ino) || self.fs.disk().open_elsewhere(inode.object()) == Some(true);
+        let is_open = self.fs.is_open(inode.ino)
+            || self.fs.disk().open_elsewhere(inode.object()) == Some(true);
         if has_names {
             self.report.add(inode.ino, Problem::CutOff);
         } else if !is_open && damage(self.load(inode.ino).await)?.as_ref() == Ok(inode) {
-            self.report.blocks_leaked = self.report.blocks_leaked.saturating_add(inode.blocks.min(self.report.blocks) + 1);
+            self.report.blocks_leaked = self
+                .report
+                .blocks_leaked
+                .saturating_add(inode.blocks.min(self.report.blocks) + 1);
             self.report.add(inode.ino, Problem::Orphan);
         }
         Ok(())
     }
 
-    /// The entry that matches a parent record, and whether its name is settled. The caller must hold the directory's token.
+    /// The entry that matches a parent record, and whether its name is settled. The caller must
+    /// hold the directory's token.
     async fn entry_for(&self, ino: Ino, record: Parent) -> Result<Option<(Name, bool)>> {
         let entries = self.entries(Ino(record.dir), record.hash).await?;
-        let found = entries.iter().find(|entry| (entry.ino, entry.seq) == (ino, record.seq));
-        Ok(found.map(|entry| (Name { hash: record.hash, entry: entry.clone() }, is_settled(entry, &entries))))
+        let found = entries
+            .iter()
+            .find(|entry| (entry.ino, entry.seq) == (ino, record.seq));
+        Ok(found.map(|entry| {
+            (
+                Name {
+                    hash: record.hash,
+                    entry: entry.clone(),
+                },
+                is_settled(entry, &entries),
+            )
+        }))
     }
 
     /// Looks for the entries of an inode's parent records.
@@ -205,13 +303,20 @@ impl<'a> Examiner<'a> {
         let (ino, mut missing, mut is_named) = (inode.ino, 0, false);
         for record in records.iter().copied().collect::<BTreeSet<_>>() {
             let _tokens = self.tokens(&[ino, Ino(record.dir)]).await?;
-            if damage(async { parents::contains(self.source, &self.load(ino).await?, record).await }.await)? != Ok(true) {
+            if damage(
+                async { parents::contains(self.source, &self.load(ino).await?, record).await }
+                    .await,
+            )? != Ok(true)
+            {
                 return Ok(());
             }
             match self.entry_for(ino, record).await? {
                 None => missing += 1,
                 Some((name, true)) if is_named && inode.is_directory() => {
-                    self.report.add(Ino(record.dir), Problem::WrongEntry(name, "is the second name of a directory"));
+                    self.report.add(
+                        Ino(record.dir),
+                        Problem::WrongEntry(name, "is the second name of a directory"),
+                    );
                 }
                 Some((_, is_settled)) => is_named |= is_settled,
             }
@@ -219,14 +324,23 @@ impl<'a> Examiner<'a> {
         match missing {
             0 => self.cycle(inode).await?,
             _ if missing < records.len() => self.report.add(ino, Problem::RecordsWithoutEntry),
-            _ => self.report.add(ino, if has_names { Problem::CutOff } else { Problem::Unnamed }),
+            _ => self.report.add(
+                ino,
+                if has_names {
+                    Problem::CutOff
+                } else {
+                    Problem::Unnamed
+                },
+            ),
         }
         Ok(())
     }
 
     /// Reports a cycle of directories at its member with the lowest number.
     async fn cycle(&mut self, dir: &Inode) -> Result<()> {
-        let is_end = |above: Ino| above <= dir.ino || !self.suspects.is_suspect(above) || !self.exist(above.block(), 1);
+        let is_end = |above: Ino| {
+            above <= dir.ino || !self.suspects.is_suspect(above) || !self.exist(above.block(), 1)
+        };
         let way = way_up(self.fs.disk(), dir, is_end).await?;
         if way.last().is_none_or(|(_, top)| top.dir != dir.ino.0) {
             return Ok(());
@@ -239,7 +353,10 @@ impl<'a> Examiner<'a> {
             }
         }
         if let Some((name, _)) = self.entry_for(dir.ino, way[0].1).await? {
-            self.report.add(Ino(way[0].1.dir), Problem::WrongEntry(name, "closes a cycle of directories"));
+            self.report.add(
+                Ino(way[0].1.dir),
+                Problem::WrongEntry(name, "closes a cycle of directories"),
+            );
         }
         Ok(())
     }
@@ -247,5 +364,8 @@ impl<'a> Examiner<'a> {
 
 /// Whether an entry is the only candidate for its name, and no change of it is unfinished.
 fn is_settled(entry: &Entry, bucket: &[Entry]) -> bool {
-    !entry.flagged && bucket.iter().all(|other| other == entry || other.name != entry.name)
+    !entry.flagged
+        && bucket
+            .iter()
+            .all(|other| other == entry || other.name != entry.name)
 }

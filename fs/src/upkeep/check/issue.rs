@@ -1,7 +1,7 @@
 //! The findings of a check.
 //!
-//! No crash causes *damage*. *Leftovers* of crashes are harmless, and the collector removes them. *Unnamed* inodes have lost
-//! their names, and can be users' files.
+//! No crash causes *damage*. *Leftovers* of crashes are harmless, and the collector removes them.
+//! *Unnamed* inodes have lost their names, and can be users' files.
 
 use crate::error::FsError;
 use crate::store::directory::Entry;
@@ -40,15 +40,18 @@ pub enum Problem {
     Tree(FsError),
     /// The inode's attributes or parent records are damaged, or its fields contradict each other.
     Fields(FsError),
-    /// The list of the inode's blocks in snapshots is damaged, or names a block that is not the inode's.
+    /// The list of the inode's blocks in snapshots is damaged, or names a block that is not the
+    /// inode's.
     History(FsError),
-    /// The inode points to a block that does not exist, or whose tag names another owner, kind or offset.
+    /// The inode points to a block that does not exist, or whose tag names another owner, kind or
+    /// offset.
     WrongPointer(BlockNo),
     /// An entry leads to a damaged inode.
     DamagedEntry(Name),
     /// An unflagged entry leads to no inode with the matching parent record.
     EntryWithoutInode(Name),
-    /// An entry has the wrong type or hash, or is a directory's second name, or closes a cycle of directories.
+    /// An entry has the wrong type or hash, or is a directory's second name, or closes a cycle of
+    /// directories.
     WrongEntry(Name, &'static str),
     /// The directory would give out this sequence number again.
     CounterTooLow(u64),
@@ -58,8 +61,8 @@ pub enum Problem {
     CutOff,
     /// A repair was interrupted.
     Mended,
-    /// The inode has parent records, but no entry. A crash can leave this while a program creates or removes the file. So can
-    /// a directory block that came back in an older version.
+    /// The inode has parent records, but no entry. A crash can leave this while a program creates
+    /// or removes the file. So can a directory block that came back in an older version.
     Unnamed,
     /// Leftover: the inode's count of blocks is wrong, or its count of directories too high.
     WrongCount,
@@ -79,7 +82,10 @@ impl Issue {
     /// Whether the issue is only a leftover of a crash, which the collector removes.
     pub fn is_leftover(&self) -> bool {
         use Problem::{Leaked, Orphan, RecordsWithoutEntry, Residue, Unsettled, WrongCount};
-        matches!(self.problem, WrongCount | Unsettled(_) | RecordsWithoutEntry | Residue | Orphan | Leaked(_))
+        matches!(
+            self.problem,
+            WrongCount | Unsettled(_) | RecordsWithoutEntry | Residue | Orphan | Leaked(_)
+        )
     }
 
     /// Whether no crash can have caused the issue.
@@ -107,13 +113,29 @@ impl fmt::Display for Problem {
         match self {
             Problem::Superblock(error) => write!(f, "the superblock is damaged: {}", cause(error)),
             Problem::NoRoot => {
-                write!(f, "the root directory is damaged; if a repair fails, 'pulsar salvage' copies the files out")
+                write!(
+                    f,
+                    "the root directory is damaged; if a repair fails, 'pulsar salvage' copies \
+                     the files out"
+                )
             }
-            Problem::Inode(error) | Problem::Tree(error) | Problem::Fields(error) => f.write_str(&cause(error)),
-            Problem::History(error) => write!(f, "its versions in snapshots are damaged: {}", cause(error)),
-            Problem::WrongPointer(block) => write!(f, "it uses block {block}, which does not belong there"),
-            Problem::DamagedEntry(name) => write!(f, "{name} leads to a damaged inode ({})", name.entry.ino),
-            Problem::EntryWithoutInode(name) => write!(f, "{name} leads to an inode that is gone ({})", name.entry.ino),
+            Problem::Inode(error) | Problem::Tree(error) | Problem::Fields(error) => {
+                f.write_str(&cause(error))
+            }
+            Problem::History(error) => {
+                write!(f, "its versions in snapshots are damaged: {}", cause(error))
+            }
+            Problem::WrongPointer(block) => {
+                write!(f, "it uses block {block}, which does not belong there")
+            }
+            Problem::DamagedEntry(name) => {
+                write!(f, "{name} leads to a damaged inode ({})", name.entry.ino)
+            }
+            Problem::EntryWithoutInode(name) => write!(
+                f,
+                "{name} leads to an inode that is gone ({})",
+                name.entry.ino
+            ),
             Problem::WrongEntry(name, what) => write!(f, "{name} {what}"),
             Problem::CounterTooLow(_) => write!(f, "its counter of names is too low"),
             Problem::SubdirsTooFew => write!(f, "its link count is too low"),

@@ -1,8 +1,9 @@
 //! The first pass of a check: finds suspects without tokens, and without a map of the file system.
 //!
-//! Each inode has an account in a table of limited size, which it may share with others. One side of a fact adds the fact's
-//! hash to the account, and the other side subtracts it. An account that does not end at zero makes its inodes suspects.
-//! Sharing only adds suspects. A difference stays unnoticed with a probability of 2⁻⁶⁴.
+//! Each inode has an account in a table of limited size, which it may share with others. One side
+//! of a fact adds the fact's hash to the account, and the other side subtracts it. An account that
+//! does not end at zero makes its inodes suspects. Sharing only adds suspects. A difference stays
+//! unnoticed with a probability of 2⁻⁶⁴.
 
 use super::walk::{Walk, claim, peek, way_up};
 use super::{Report, damage};
@@ -42,8 +43,14 @@ impl Accounts {
         self.0[place] = self.0[place].wrapping_add(amount);
     }
 
-    /// Books one side of a name, for both the directory and the inode. The two amounts differ, since the account may be shared.
-    fn add_name(&mut self, record: Parent, (ino, generation, kind): (Ino, u64, FileKind), sign: i64) {
+    /// Books one side of a name, for both the directory and the inode. The two amounts differ,
+    /// since the account may be shared.
+    fn add_name(
+        &mut self,
+        record: Parent,
+        (ino, generation, kind): (Ino, u64, FileKind),
+        sign: i64,
+    ) {
         let fact = hash((record, ino, generation, kind));
         self.add(ino, fact.wrapping_mul(sign as u64));
         self.add(Ino(record.dir), hash(fact).wrapping_mul(sign as u64));
@@ -70,10 +77,17 @@ impl<'a> Survey<'a> {
     pub(super) fn new(fs: &'a FileSystem) -> Self {
         let sizes = Sizes::of(fs.disk());
         let accounts = Accounts::new(sizes.blocks());
-        Survey { fs, disk: Frozen::of(fs.shared_disk()), sizes, accounts, followed: LruCache::sparse(FOLLOWED_MAX) }
+        Survey {
+            fs,
+            disk: Frozen::of(fs.shared_disk()),
+            sizes,
+            accounts,
+            followed: LruCache::sparse(FOLLOWED_MAX),
+        }
     }
 
-    /// Books a batch of tags, and the inodes among them. Calls `tell` while a large inode takes time.
+    /// Books a batch of tags, and the inodes among them. Calls `tell` while a large inode takes
+    /// time.
     pub(super) async fn add(
         &mut self,
         batch: &[(BlockNo, Tag)],
@@ -84,7 +98,8 @@ impl<'a> Survey<'a> {
         self.disk.preload(&owners_in(batch)).await;
         for (block, tag) in batch.iter().filter(|(_, tag)| tag.kind != Kind::Super) {
             if !matches!(tag.kind, Kind::Inode | Kind::Removed) {
-                self.accounts.add(Ino(tag.owner), hash((*block, claim(*tag))).wrapping_neg());
+                self.accounts
+                    .add(Ino(tag.owner), hash((*block, claim(*tag))).wrapping_neg());
             } else if let Ok(inode) = damage(peek(&self.disk, Ino(block.pack())).await)? {
                 self.add_inode(&inode, report, tell).await?;
             } else {
@@ -94,19 +109,34 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    async fn add_inode(&mut self, inode: &Inode, report: &mut Report, tell: &mut (dyn FnMut() + Send)) -> Result<()> {
+    async fn add_inode(
+        &mut self,
+        inode: &Inode,
+        report: &mut Report,
+        tell: &mut (dyn FnMut() + Send),
+    ) -> Result<()> {
         let (ino, mut walk) = (inode.ino, Walk::new(inode, self.fs.hash));
         let is_live = inode.age.until.is_none() && !inode.is_quota_file();
-        let mut is_suspect = is_live && (inode.is_orphan() || (inode.is_directory() && inode.links > 1));
+        let mut is_suspect =
+            is_live && (inode.is_orphan() || (inode.is_directory() && inode.links > 1));
         while let Some(part) = walk.next(&self.disk).await? {
             is_suspect |= !part.problems.is_empty();
-            for record in part.records.into_iter().filter(|_| is_live && ino != self.fs.root()) {
-                self.accounts.add_name(record, (ino, inode.generation, inode.kind()), -1);
+            for record in part
+                .records
+                .into_iter()
+                .filter(|_| is_live && ino != self.fs.root())
+            {
+                self.accounts
+                    .add_name(record, (ino, inode.generation, inode.kind()), -1);
             }
             report.names += part.names.len() as u64;
             for listed in &part.names {
                 for entry in &listed.candidates {
-                    self.accounts.add_name(entry.record(ino, listed.hash), (entry.ino, entry.generation, entry.kind), 1);
+                    self.accounts.add_name(
+                        entry.record(ino, listed.hash),
+                        (entry.ino, entry.generation, entry.kind),
+                        1,
+                    );
                 }
             }
             for pointer in part.pointers {
@@ -114,7 +144,11 @@ impl<'a> Survey<'a> {
                     is_suspect = true;
                     continue;
                 }
-                let facts = pointer.blocks.blocks().zip(0..).map(|(block, n)| hash((block, claim(pointer.tag.nth(n)))));
+                let facts = pointer
+                    .blocks
+                    .blocks()
+                    .zip(0..)
+                    .map(|(block, n)| hash((block, claim(pointer.tag.nth(n)))));
                 self.accounts.add(ino, facts.fold(0, u64::wrapping_add));
                 tokio::task::consume_budget().await;
             }
@@ -125,8 +159,11 @@ impl<'a> Survey<'a> {
         if is_suspect || walk.miscount().is_some() {
             self.accounts.suspect(ino);
         }
-        *if inode.is_directory() { &mut report.directories } else { &mut report.files } +=
-            u64::from(is_live && !inode.is_orphan());
+        *if inode.is_directory() {
+            &mut report.directories
+        } else {
+            &mut report.files
+        } += u64::from(is_live && !inode.is_orphan());
         if inode.is_directory() && ino != self.fs.root() {
             self.look_for_cycle(inode).await?;
         }
@@ -135,8 +172,13 @@ impl<'a> Survey<'a> {
 
     /// All facts add up within a cycle of directories, so only the way up reveals it.
     async fn look_for_cycle(&mut self, dir: &Inode) -> Result<()> {
-        let way = way_up(&self.disk, dir, |above| above == self.fs.root() || self.followed.get(&above).is_some()).await?;
-        let is_loop = way.last().is_some_and(|(_, top)| way.iter().any(|(ino, _)| ino.0 == top.dir));
+        let way = way_up(&self.disk, dir, |above| {
+            above == self.fs.root() || self.followed.get(&above).is_some()
+        })
+        .await?;
+        let is_loop = way
+            .last()
+            .is_some_and(|(_, top)| way.iter().any(|(ino, _)| ino.0 == top.dir));
         for (ino, _) in way {
             self.followed.put(ino, ());
             if is_loop {
@@ -148,6 +190,10 @@ impl<'a> Survey<'a> {
 
     /// Ends the survey. Returns `None` if everything adds up.
     pub(super) fn suspects(self) -> Option<Accounts> {
-        self.accounts.0.iter().any(|account| *account != 0).then_some(self.accounts)
+        self.accounts
+            .0
+            .iter()
+            .any(|account| *account != 0)
+            .then_some(self.accounts)
     }
 }

@@ -1,6 +1,8 @@
-//! Reads everything that one inode says: its fields first, then its tree leaf by leaf. Both passes of a check use it.
+//! Reads everything that one inode says: its fields first, then its tree leaf by leaf. Both passes
+//! of a check use it.
 //!
-//! Each part takes the inode's token anew. So no program waits for more than one leaf, and memory holds only that leaf.
+//! Each part takes the inode's token anew. So no program waits for more than one leaf, and memory
+//! holds only that leaf.
 //!
 //! Excludes: comparisons with other inodes and with tags (`survey`, `examine`).
 
@@ -34,9 +36,18 @@ impl Pointer {
     }
 }
 
-/// The fields of a tag that a pointer decides. The key of a tree node can change without a write of the node.
+/// The fields of a tag that a pointer decides. The key of a tree node can change without a write of
+/// the node.
 pub(crate) fn claim(tag: Tag) -> [u64; 3] {
-    [tag.kind as u64, tag.owner, if tag.kind == Kind::Data { tag.offset } else { 0 }]
+    [
+        tag.kind as u64,
+        tag.owner,
+        if tag.kind == Kind::Data {
+            tag.offset
+        } else {
+            0
+        },
+    ]
 }
 
 /// The place of a part within its inode.
@@ -63,78 +74,161 @@ pub(super) struct Part {
 impl Part {
     /// Reads a part. The caller must hold the inode's token.
     pub(super) async fn read(source: Source<'_>, inode: &Inode, place: Place) -> Result<Part> {
-        let mut part = Part { place, ..Part::default() };
+        let mut part = Part {
+            place,
+            ..Part::default()
+        };
         let problem = match place {
-            Place::Fields => damage(part.read_fields(source, inode).await)?.map_err(Problem::Fields),
-            Place::Leaf(key) => damage(part.read_leaf(source, inode, key).await)?.map_err(Problem::Tree),
-            Place::History(key) => damage(part.read_history(source, inode, key).await)?.map_err(Problem::History),
+            Place::Fields => {
+                damage(part.read_fields(source, inode).await)?.map_err(Problem::Fields)
+            }
+            Place::Leaf(key) => {
+                damage(part.read_leaf(source, inode, key).await)?.map_err(Problem::Tree)
+            }
+            Place::History(key) => {
+                damage(part.read_history(source, inode, key).await)?.map_err(Problem::History)
+            }
         };
         part.problems.extend(problem.err());
         Ok(part)
     }
 
     fn points_to(&mut self, blocks: impl IntoIterator<Item = BlockNo>, tag: Tag) {
-        self.pointers.extend(blocks.into_iter().map(|start| Pointer { blocks: Extent { start, len: 1 }, tag }));
+        self.pointers
+            .extend(blocks.into_iter().map(|start| Pointer {
+                blocks: Extent { start, len: 1 },
+                tag,
+            }));
     }
 
     async fn read_fields(&mut self, source: Source<'_>, inode: &Inode) -> Result<()> {
         self.next = matches!(inode.body, Body::Tree(_)).then_some(0);
-        self.problems.extend((inode.flags & MENDED != 0).then_some(Problem::Mended));
-        self.problems.extend((inode.flags & RESIDUE != 0).then_some(Problem::Residue));
+        self.problems
+            .extend((inode.flags & MENDED != 0).then_some(Problem::Mended));
+        self.problems
+            .extend((inode.flags & RESIDUE != 0).then_some(Problem::Residue));
         self.records = parents::all(source, inode).await?;
         let chain = attribute_blocks(source, inode).await?;
-        self.points_to(inode.overflow.iter().copied().map(BlockNo::unpack).chain(chain), inode.tag(Kind::Attribute, 0));
-        let require = |holds: bool, what| if holds { Ok(()) } else { Err(FsError::corrupt(inode.ino.block(), what)) };
-        require(self.records.len() == inode.links as usize, "the link count does not match the names")?;
-        require(xattr::expected_flags(source, inode).await? == inode.flags, "the flags do not match the attributes")?;
-        require(possible_size(inode) == inode.size, "the size does not match the contents")
+        self.points_to(
+            inode
+                .overflow
+                .iter()
+                .copied()
+                .map(BlockNo::unpack)
+                .chain(chain),
+            inode.tag(Kind::Attribute, 0),
+        );
+        let require = |holds: bool, what| {
+            if holds {
+                Ok(())
+            } else {
+                Err(FsError::corrupt(inode.ino.block(), what))
+            }
+        };
+        require(
+            self.records.len() == inode.links as usize,
+            "the link count does not match the names",
+        )?;
+        require(
+            xattr::expected_flags(source, inode).await? == inode.flags,
+            "the flags do not match the attributes",
+        )?;
+        require(
+            possible_size(inode) == inode.size,
+            "the size does not match the contents",
+        )
     }
 
     async fn read_leaf(&mut self, source: Source<'_>, inode: &Inode, from: u64) -> Result<()> {
         // A program may have emptied the file since the last part.
-        let Ok(root) = inode.root() else { return Ok(()) };
+        let Ok(root) = inode.root() else {
+            return Ok(());
+        };
         let visit = btree::visit(source, inode, from).await;
         self.next = visit.next;
         self.points_to(visit.entered, inode.tag(inode.node_kind(), 0));
-        let (leaf, bad) = (visit.leaf?, FsError::corrupt(inode.ino.block(), "its tree has a damaged entry"));
+        let (leaf, bad) = (
+            visit.leaf?,
+            FsError::corrupt(inode.ino.block(), "its tree has a damaged entry"),
+        );
         for index in leaf.search(from).unwrap_or_else(|index| index)..leaf.len() {
             let (key, value) = (leaf.key(index), leaf.value(index).ok_or(bad.clone())?);
             if inode.is_directory() {
                 let bucket = Bucket::decode(&value).ok_or(bad.clone())?;
-                self.names.extend(bucket.names().map(|all| Listed { hash: key, position: key, candidates: all.to_vec() }));
+                self.names.extend(bucket.names().map(|all| Listed {
+                    hash: key,
+                    position: key,
+                    candidates: all.to_vec(),
+                }));
             } else if inode.kind() == FileKind::File {
                 let run = Run::decode(key, &value, inode)?;
                 let visible = run.clip(key, self.key_after(source, inode, &leaf, index).await?);
-                self.pointers.extend(visible.map(|run| Pointer { blocks: run.extent(), tag: inode.tag(Kind::Data, key) }));
+                self.pointers.extend(visible.map(|run| Pointer {
+                    blocks: run.extent(),
+                    tag: inode.tag(Kind::Data, key),
+                }));
             }
         }
-        let highest = self.names.iter().flat_map(|name| &name.candidates).map(|entry| entry.seq).max();
-        self.problems.extend(highest.filter(|seq| *seq > leaf.aux().max(root.aux())).map(Problem::CounterTooLow));
+        let highest = self
+            .names
+            .iter()
+            .flat_map(|name| &name.candidates)
+            .map(|entry| entry.seq)
+            .max();
+        self.problems.extend(
+            highest
+                .filter(|seq| *seq > leaf.aux().max(root.aux()))
+                .map(Problem::CounterTooLow),
+        );
         Ok(())
     }
 
     async fn read_history(&mut self, source: Source<'_>, inode: &Inode, from: u64) -> Result<()> {
-        let Some(history) = History::of(source, inode).await? else { return Ok(()) };
+        let Some(history) = History::of(source, inode).await? else {
+            return Ok(());
+        };
         let visit = btree::visit(source, &history, from).await;
         self.next = visit.next;
-        self.points_to(visit.entered.into_iter().chain((from == 0).then(|| history.home())), inode.tag(Kind::History, 0));
+        self.points_to(
+            visit
+                .entered
+                .into_iter()
+                .chain((from == 0).then(|| history.home())),
+            inode.tag(Kind::History, 0),
+        );
         let leaf = visit.leaf?;
         for index in leaf.search(from).unwrap_or_else(|index| index)..leaf.len() {
-            let record = leaf.value(index).and_then(|value| Record::decode(leaf.key(index), &value));
+            let record = leaf
+                .value(index)
+                .and_then(|value| Record::decode(leaf.key(index), &value));
             let record = record.ok_or(FsError::corrupt(history.home(), "a record is damaged"))?;
-            self.pointers.extend(record.owned(inode.ino).map(|(blocks, tag)| Pointer { blocks, tag }));
+            self.pointers.extend(
+                record
+                    .owned(inode.ino)
+                    .map(|(blocks, tag)| Pointer { blocks, tag }),
+            );
         }
         Ok(())
     }
 
     /// The key up to which an extent counts.
-    async fn key_after(&self, source: Source<'_>, inode: &Inode, leaf: &Node, index: usize) -> Result<u64> {
+    async fn key_after(
+        &self,
+        source: Source<'_>,
+        inode: &Inode,
+        leaf: &Node,
+        index: usize,
+    ) -> Result<u64> {
         if index + 1 < leaf.len() {
             return Ok(leaf.key(index + 1));
         }
-        let Some(next) = self.next else { return Ok(u64::MAX) };
+        let Some(next) = self.next else {
+            return Ok(u64::MAX);
+        };
         let following = damage(btree::range(source, inode, next, 1).await)?;
-        Ok(following.map_or(next, |found| found.first().map_or(u64::MAX, |(key, _)| *key)))
+        Ok(following.map_or(next, |found| {
+            found.first().map_or(u64::MAX, |(key, _)| *key)
+        }))
     }
 }
 
@@ -166,7 +260,14 @@ pub(super) struct Walk<'a> {
 
 impl<'a> Walk<'a> {
     pub(super) fn new(inode: &'a Inode, hash: NameHash) -> Self {
-        Walk { inode, hash, next: Some(Place::Fields), blocks: 0, subdirs: 0, is_inexact: false }
+        Walk {
+            inode,
+            hash,
+            next: Some(Place::Fields),
+            blocks: 0,
+            subdirs: 0,
+            is_inexact: false,
+        }
     }
 
     /// Reads the next part. Returns `None` at the end, or if the inode is gone.
@@ -174,7 +275,10 @@ impl<'a> Walk<'a> {
         let _tokens = disk.acquire(&[(self.inode.object(), Mode::Shared)]).await?;
         let now = damage(load_even_removed(Source::disk(disk), self.inode.ino).await)?.ok();
         self.is_inexact |= now.as_ref() != Some(self.inode);
-        let Some((inode, place)) = now.filter(|now| now.generation == self.inode.generation).zip(self.next) else {
+        let Some((inode, place)) = now
+            .filter(|now| now.generation == self.inode.generation)
+            .zip(self.next)
+        else {
             return Ok(None);
         };
         let mut part = Part::read(Source::disk(disk), &inode, place).await?;
@@ -182,20 +286,37 @@ impl<'a> Walk<'a> {
             self.next = part.next.map(Place::History);
             return Ok(Some(part));
         }
-        self.next = part.next.map(Place::Leaf).or(inode.age.history.map(|_| Place::History(0)));
+        self.next = part
+            .next
+            .map(Place::Leaf)
+            .or(inode.age.history.map(|_| Place::History(0)));
         if inode.age.until.is_some() {
             // Its names count only in snapshots.
             (part.records, part.names, self.is_inexact) = (Vec::new(), Vec::new(), true);
-            part.problems.retain(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
+            part.problems
+                .retain(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
         }
-        self.is_inexact |= part.problems.iter().any(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
-        self.blocks += part.pointers.iter().map(|pointer| u64::from(pointer.blocks.len)).sum::<u64>();
+        self.is_inexact |= part
+            .problems
+            .iter()
+            .any(|problem| matches!(problem, Problem::Tree(_) | Problem::Fields(_)));
+        self.blocks += part
+            .pointers
+            .iter()
+            .map(|pointer| u64::from(pointer.blocks.len))
+            .sum::<u64>();
         for listed in &part.names {
             let entry = &listed.candidates[0];
-            let name = || Name { hash: listed.hash, entry: entry.clone() };
+            let name = || Name {
+                hash: listed.hash,
+                entry: entry.clone(),
+            };
             self.subdirs += u32::from(!listed.flagged() && entry.kind == FileKind::Directory);
             if self.hash.of(&entry.name) != listed.hash {
-                part.problems.push(Problem::WrongEntry(name(), "is not where programs look for it"));
+                part.problems.push(Problem::WrongEntry(
+                    name(),
+                    "is not where programs look for it",
+                ));
             } else if listed.flagged() {
                 part.problems.push(Problem::Unsettled(name()));
             }
@@ -205,16 +326,28 @@ impl<'a> Walk<'a> {
 
     /// Compares the inode's counts with those of the finished walk.
     pub(super) fn miscount(&self) -> Option<Problem> {
-        if self.is_inexact || self.inode.is_orphan() || (self.blocks, self.subdirs) == (self.inode.blocks, self.inode.subdirs) {
+        if self.is_inexact
+            || self.inode.is_orphan()
+            || (self.blocks, self.subdirs) == (self.inode.blocks, self.inode.subdirs)
+        {
             return None;
         }
-        Some(if self.inode.subdirs < self.subdirs { Problem::SubdirsTooFew } else { Problem::WrongCount })
+        Some(if self.inode.subdirs < self.subdirs {
+            Problem::SubdirsTooFew
+        } else {
+            Problem::WrongCount
+        })
     }
 }
 
-/// Follows the parents of a directory up to the root, a loop, or a directory that `is_known`. Returns each directory with its
-/// record. A directory with several records ends the way, because only their entries say which one counts.
-pub(super) async fn way_up(disk: &dyn Disk, dir: &Inode, mut is_known: impl FnMut(Ino) -> bool) -> Result<Vec<(Ino, Parent)>> {
+/// Follows the parents of a directory up to the root, a loop, or a directory that `is_known`.
+/// Returns each directory with its record. A directory with several records ends the way, because
+/// only their entries say which one counts.
+pub(super) async fn way_up(
+    disk: &dyn Disk,
+    dir: &Inode,
+    mut is_known: impl FnMut(Ino) -> bool,
+) -> Result<Vec<(Ino, Parent)>> {
     let (mut way, mut seen, mut at) = (Vec::new(), std::collections::BTreeSet::new(), dir.clone());
     while let [record] = at.parents[..]
         && at.is_directory()
@@ -225,7 +358,9 @@ pub(super) async fn way_up(disk: &dyn Disk, dir: &Inode, mut is_known: impl FnMu
         if is_known(Ino(record.dir)) {
             break;
         }
-        let Ok(above) = damage(peek(disk, Ino(record.dir)).await)? else { break };
+        let Ok(above) = damage(peek(disk, Ino(record.dir)).await)? else {
+            break;
+        };
         at = above;
     }
     Ok(way)

@@ -1,7 +1,8 @@
-//! Corrects counts that a crash can leave wrong: the blocks of an inode, and the directories in a directory.
+//! Corrects counts that a crash can leave wrong: the blocks of an inode, and the directories in a
+//! directory.
 //!
-//! The collector counts in batches and releases the token in between, so that others wait for one batch at most. If the inode
-//! changes meanwhile, this run skips it, and a later one corrects it.
+//! The collector counts in batches and releases the token in between, so that others wait for one
+//! batch at most. If the inode changes meanwhile, this run skips it, and a later one corrects it.
 
 use super::leaks::structures;
 use crate::error::{FsError, Result, present};
@@ -27,8 +28,21 @@ struct State {
 
 impl State {
     fn of(inode: &Inode) -> Self {
-        let Inode { generation, ctime, data_version, blocks, subdirs, .. } = *inode;
-        State { generation, ctime, data_version, blocks, subdirs }
+        let Inode {
+            generation,
+            ctime,
+            data_version,
+            blocks,
+            subdirs,
+            ..
+        } = *inode;
+        State {
+            generation,
+            ctime,
+            data_version,
+            blocks,
+            subdirs,
+        }
     }
 }
 
@@ -42,13 +56,16 @@ struct Counted {
 }
 
 impl FileSystem {
-    /// Counts the blocks and directories of an inode, and corrects its counts. Returns true if they were wrong.
+    /// Counts the blocks and directories of an inode, and corrects its counts. Returns true if they
+    /// were wrong.
     pub(super) async fn collect_counts(&self, ino: Ino, dry_run: bool) -> Result<bool> {
         let (mut began, mut counted) = (None, Counted::default());
         loop {
             let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
             let source = Source::disk(self.disk());
-            let Some(inode) = present(self.load(source, ino).await)? else { return Ok(false) };
+            let Some(inode) = present(self.load(source, ino).await)? else {
+                return Ok(false);
+            };
             let state = State::of(&inode);
             counted = match began {
                 None => count_own(source, &inode).await?,
@@ -60,11 +77,20 @@ impl FileSystem {
                 break;
             }
         }
-        let Some(began) = began.filter(|s| (s.blocks, s.subdirs) != (counted.blocks, counted.subdirs)) else { return Ok(false) };
+        let Some(began) =
+            began.filter(|s| (s.blocks, s.subdirs) != (counted.blocks, counted.subdirs))
+        else {
+            return Ok(false);
+        };
         if !dry_run {
             self.require_current(ino).await?;
         }
-        let mut work = self.begin_for(Duty::Upkeep, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self
+            .begin_for(
+                Duty::Upkeep,
+                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+            )
+            .await?;
         if present(work.load(ino).await)?.is_none_or(|inode| State::of(inode) != began) {
             return Ok(false);
         }
@@ -92,21 +118,32 @@ async fn count_own(source: Source<'_>, inode: &Inode) -> Result<Counted> {
     let blocks = structures(source, inode).await?.len() as u64;
     let is_tree = matches!(inode.body, Body::Tree(_));
     let has_more = is_tree && matches!(inode.kind(), FileKind::File | FileKind::Directory);
-    Ok(Counted { blocks, subdirs: 0, next: has_more.then_some(0) })
+    Ok(Counted {
+        blocks,
+        subdirs: 0,
+        next: has_more.then_some(0),
+    })
 }
 
-/// Counts the next batch of a file's data, or of a directory's names. The names must be settled already.
+/// Counts the next batch of a file's data, or of a directory's names. The names must be settled
+/// already.
 async fn count_more(source: Source<'_>, inode: &Inode, mut counted: Counted) -> Result<Counted> {
     let mut at = counted.next.take().unwrap_or(0);
     if inode.is_directory() {
         let listed = directory::list(source, inode, at, PORTION).await?;
         counted.next = listed.last().map(|last| last.position);
-        let is_dir = |name: &&directory::Listed| name.candidates.iter().any(|entry| entry.kind == FileKind::Directory);
+        let is_dir = |name: &&directory::Listed| {
+            name.candidates
+                .iter()
+                .any(|entry| entry.kind == FileKind::Directory)
+        };
         counted.subdirs += listed.iter().filter(is_dir).count() as u32;
         return Ok(counted);
     }
     for _ in 0..PORTION {
-        let Some(run) = extent::next(source, inode, at).await? else { return Ok(counted) };
+        let Some(run) = extent::next(source, inode, at).await? else {
+            return Ok(counted);
+        };
         at = run.end();
         counted.blocks += u64::from(run.len);
     }

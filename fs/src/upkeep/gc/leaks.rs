@@ -1,10 +1,12 @@
 //! Proves that blocks are leaked, and frees them.
 //!
 //! The proof has four parts:
-//! - Once nothing points to a block, no operation can find it again. Pointers never move between inodes.
-//! - Under the owner's token, after a flush of the owner, no allocation or free for it is in progress. Early data needs no such
-//!   token, so the search locks it out.
-//! - The owner is whole: its structures are readable, its pointers match the tags, and no repair of it is unfinished.
+//! - Once nothing points to a block, no operation can find it again. Pointers never move between
+//!   inodes.
+//! - Under the owner's token, after a flush of the owner, no allocation or free for it is in
+//!   progress. Early data needs no such token, so the search locks it out.
+//! - The owner is whole: its structures are readable, its pointers match the tags, and no repair of
+//!   it is unfinished.
 //! - The owner is current: all in-sync copies have the same versions of its structures.
 
 use crate::error::{FsError, Result};
@@ -29,7 +31,11 @@ pub(super) type Tagged = Vec<(BlockNo, Tag)>;
 impl FileSystem {
     /// Makes this node's allocations and frees for an inode visible in the tags.
     pub(crate) async fn show_in_tags(&self, ino: Ino) -> Result<()> {
-        match self.disk().flush_under_tokens(&[FlushTarget::Object(ino.object())]).await {
+        match self
+            .disk()
+            .flush_under_tokens(&[FlushTarget::Object(ino.object())])
+            .await
+        {
             Ok(()) | Err(DiskError::Lost) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -37,16 +43,21 @@ impl FileSystem {
 
     /// Like `load`, but returns `Stale` only if the block's tag confirms that the inode is gone.
     pub(crate) async fn load_tagged(&self, ino: Ino) -> Result<Inode> {
-        Some(self.load_owner(ino).await?).filter(|inode| inode.age.until.is_none()).ok_or(FsError::Stale)
+        Some(self.load_owner(ino).await?)
+            .filter(|inode| inode.age.until.is_none())
+            .ok_or(FsError::Stale)
     }
 
     /// The same with the removed inodes that snapshots need.
     pub(crate) async fn load_owner(&self, ino: Ino) -> Result<Inode> {
         let loaded = load_even_removed(Source::disk(self.disk()), ino).await;
         if matches!(loaded, Err(FsError::Stale)) {
-            // A flush would end the freed inode's token. Tag and contents of one read always belong together.
+            // A flush would end the freed inode's token. Tag and contents of one read always belong
+            // together.
             let stored = self.disk().stored(&[ino.block()]).await.unwrap_or_default();
-            let mut inodes = stored.iter().filter(|read| matches!(read.tag.kind, Kind::Inode | Kind::Removed));
+            let mut inodes = stored
+                .iter()
+                .filter(|read| matches!(read.tag.kind, Kind::Inode | Kind::Removed));
             if inodes.any(|read| !Inode::looks_like_one(&read.data)) {
                 return Err(FsError::corrupt(ino.block(), "the block holds no inode"));
             }
@@ -57,8 +68,13 @@ impl FileSystem {
     /// Reads the owner of some blocks; `None` if it is gone.
     async fn owner(&self, ino: Ino) -> Result<Option<Inode>> {
         match self.load_owner(ino).await {
-            Ok(inode) if inode.age.until.is_some() && planted::is(Bug::RemovedOwnsNothing) => Ok(None),
-            Ok(inode) if inode.flags & MENDED != 0 => Err(FsError::corrupt(ino.block(), "a repair still needs its blocks")),
+            Ok(inode) if inode.age.until.is_some() && planted::is(Bug::RemovedOwnsNothing) => {
+                Ok(None)
+            }
+            Ok(inode) if inode.flags & MENDED != 0 => Err(FsError::corrupt(
+                ino.block(),
+                "a repair still needs its blocks",
+            )),
             Err(FsError::Stale) => Ok(None),
             loaded => loaded.map(Some),
         }
@@ -88,14 +104,23 @@ impl FileSystem {
     }
 
     /// Frees those of the blocks that their owner does not use. Returns their number.
-    pub(super) async fn free_leaks(&self, owner: Ino, blocks: &[(BlockNo, Tag)], dry_run: bool) -> Result<u64> {
+    pub(super) async fn free_leaks(
+        &self,
+        owner: Ino,
+        blocks: &[(BlockNo, Tag)],
+        dry_run: bool,
+    ) -> Result<u64> {
         let leaks = self.leaks(owner, blocks).await?;
-        let Some(span) = span(&leaks).filter(|_| !dry_run) else { return Ok(leaks.len() as u64) };
+        let Some(span) = span(&leaks).filter(|_| !dry_run) else {
+            return Ok(leaks.len() as u64);
+        };
         self.require_current(owner).await?;
         self.require_whole(owner, 1).await?;
-        // An outdated tag would name a former owner. Writes to other blocks of the span also count as disagreements.
+        // An outdated tag would name a former owner. Writes to other blocks of the span also count
+        // as disagreements.
         if !self.disk().compare(span).await? {
-            self.require_agreement(owner, leaks.iter().map(|(block, _)| *block).collect()).await?;
+            self.require_agreement(owner, leaks.iter().map(|(block, _)| *block).collect())
+                .await?;
         }
         self.disk().admit().await?;
         let _tokens = self.still(owner, Mode::Exclusive).await?;
@@ -123,13 +148,19 @@ impl FileSystem {
         }
     }
 
-    /// Keeps the suspects that still have their tags, and that no pointer of their owner covers. The caller must keep it `still`.
+    /// Keeps the suspects that still have their tags, and that no pointer of their owner covers.
+    /// The caller must keep it `still`.
     async fn confirm_leaks(&self, owner: Ino, suspects: &[(BlockNo, Tag)]) -> Result<Tagged> {
-        let Some(span) = span(suspects) else { return Ok(Vec::new()) };
+        let Some(span) = span(suspects) else {
+            return Ok(Vec::new());
+        };
         self.show_in_tags(owner).await?;
         let tags = self.disk().tags(span.start, span.len).await?;
-        let is_unchanged = |(block, tag): &(BlockNo, Tag)| tags.get((block.index - span.start.index) as usize) == Some(tag);
-        let mut leaks: BTreeMap<BlockNo, Tag> = suspects.iter().copied().filter(is_unchanged).collect();
+        let is_unchanged = |(block, tag): &(BlockNo, Tag)| {
+            tags.get((block.index - span.start.index) as usize) == Some(tag)
+        };
+        let mut leaks: BTreeMap<BlockNo, Tag> =
+            suspects.iter().copied().filter(is_unchanged).collect();
         let source = Source::disk(self.disk());
         if !leaks.is_empty()
             && let Some(inode) = self.owner(owner).await?
@@ -138,9 +169,16 @@ impl FileSystem {
                 leaks.remove(&block);
             }
             if let Some(history) = History::of(source, &inode).await? {
-                history.nodes(source).await?.iter().for_each(|node| _ = leaks.remove(node));
+                history
+                    .nodes(source)
+                    .await?
+                    .iter()
+                    .for_each(|node| _ = leaks.remove(node));
                 let mut keep = |record: Record| {
-                    let kept = record.owned(owner).into_iter().flat_map(|(blocks, _)| blocks.blocks());
+                    let kept = record
+                        .owned(owner)
+                        .into_iter()
+                        .flat_map(|(blocks, _)| blocks.blocks());
                     kept.for_each(|block| _ = leaks.remove(&block));
                 };
                 history.visit(source, 0..u64::MAX, &mut keep).await?;
@@ -159,7 +197,8 @@ impl FileSystem {
         Ok(leaks.into_iter().collect())
     }
 
-    /// Fails with `Again` unless all copies agree on the structures of an inode. Later reads get the newest versions in any case.
+    /// Fails with `Again` unless all copies agree on the structures of an inode. Later reads get
+    /// the newest versions in any case.
     pub(super) async fn require_current(&self, ino: Ino) -> Result<()> {
         let mut blocks = vec![ino.block()];
         let tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
@@ -207,7 +246,10 @@ impl FileSystem {
 /// The range from the first block to the last one.
 fn span(blocks: &[(BlockNo, Tag)]) -> Option<Extent> {
     let (start, last) = (blocks.first()?.0, blocks.last()?.0);
-    Some(Extent { start, len: last.index - start.index + 1 })
+    Some(Extent {
+        start,
+        len: last.index - start.index + 1,
+    })
 }
 
 /// The blocks of an inode's attributes and further parent records.
@@ -227,33 +269,71 @@ pub(super) async fn structures(source: Source<'_>, inode: &Inode) -> Result<Vec<
 }
 
 /// Counts the blocks at the start of a list that one search finds at the places in their tags.
-pub(super) async fn in_place(source: Source<'_>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
+pub(super) async fn in_place(
+    source: Source<'_>,
+    inode: &Inode,
+    blocks: &[(BlockNo, Tag)],
+) -> Result<usize> {
     let count = in_use(source, inode, blocks).await?;
-    let (0, Some((block, tag)), Some(history)) = (count, blocks.first(), History::of(source, inode).await?) else {
+    let (0, Some((block, tag)), Some(history)) =
+        (count, blocks.first(), History::of(source, inode).await?)
+    else {
         return Ok(count);
     };
     if tag.kind == Kind::History {
-        return Ok((*block == history.home() || btree::path(source, &history, tag.offset).await?.contains(block)).into());
+        return Ok((*block == history.home()
+            || btree::path(source, &history, tag.offset)
+                .await?
+                .contains(block))
+        .into());
     }
     let mut count = 0;
     let mut note = |record: Record| {
-        let Some((kept, _)) = record.owned(inode.ino) else { return };
-        count = count.max(blocks.iter().take_while(|(block, _)| (kept.start..kept.end()).contains(block)).count());
+        let Some((kept, _)) = record.owned(inode.ino) else {
+            return;
+        };
+        count = count.max(
+            blocks
+                .iter()
+                .take_while(|(block, _)| (kept.start..kept.end()).contains(block))
+                .count(),
+        );
     };
-    history.around(source, if tag.kind == Kind::Kept { BlockNo::unpack(tag.offset) } else { *block }, &mut note).await?;
+    history
+        .around(
+            source,
+            if tag.kind == Kind::Kept {
+                BlockNo::unpack(tag.offset)
+            } else {
+                *block
+            },
+            &mut note,
+        )
+        .await?;
     Ok(count)
 }
 
 /// The same without the blocks that only snapshots need.
 async fn in_use(source: Source<'_>, inode: &Inode, blocks: &[(BlockNo, Tag)]) -> Result<usize> {
-    let Some((block, tag)) = blocks.first() else { return Ok(0) };
+    let Some((block, tag)) = blocks.first() else {
+        return Ok(0);
+    };
     Ok(match (tag.kind, &inode.body) {
         (Kind::Attribute, _) => attachments(source, inode).await?.contains(block).into(),
-        (Kind::Directory | Kind::Extents, Body::Tree(_)) => btree::path(source, inode, tag.offset).await?.contains(block).into(),
+        (Kind::Directory | Kind::Extents, Body::Tree(_)) => btree::path(source, inode, tag.offset)
+            .await?
+            .contains(block)
+            .into(),
         (Kind::Data, Body::Tree(_)) if inode.kind() == FileKind::File => {
-            let covered =
-                |run: Run| blocks.iter().take_while(|(block, _)| (run.start..run.extent().end()).contains(block)).count();
-            extent::next(source, inode, tag.offset).await?.map_or(0, covered)
+            let covered = |run: Run| {
+                blocks
+                    .iter()
+                    .take_while(|(block, _)| (run.start..run.extent().end()).contains(block))
+                    .count()
+            };
+            extent::next(source, inode, tag.offset)
+                .await?
+                .map_or(0, covered)
         }
         _ => 0,
     })

@@ -1,7 +1,8 @@
-//! Finds the few inodes of a batch that may need the collector. It reads them in large requests, past tokens and cache.
+//! Finds the few inodes of a batch that may need the collector. It reads them in large requests,
+//! past tokens and cache.
 //!
-//! Another node may be changing what it reads. That can make a sound file look suspect, which only costs time. A file that looks
-//! sound is no leftover of a crash, because those are on the disks.
+//! Another node may be changing what it reads. That can make a sound file look suspect, which only
+//! costs time. A file that looks sound is no leftover of a crash, because those are on the disks.
 
 use super::counts;
 use super::leaks::{Tagged, in_place};
@@ -21,7 +22,10 @@ const REQUEST_INODES: usize = 256;
 
 impl FileSystem {
     /// Returns the inodes of a batch that need a closer look, and the owners whose blocks do.
-    pub(super) async fn suspects(&self, batch: &[(BlockNo, Tag)]) -> (Vec<Ino>, Vec<(u64, Tagged)>) {
+    pub(super) async fn suspects(
+        &self,
+        batch: &[(BlockNo, Tag)],
+    ) -> (Vec<Ino>, Vec<(u64, Tagged)>) {
         let stored = Frozen::of(self.shared_disk());
         let (source, mut inodes, mut owners) = (Source::disk(&stored), Vec::new(), Vec::new());
         for some in inodes_in(batch).chunks(REQUEST_INODES) {
@@ -31,9 +35,16 @@ impl FileSystem {
             }
         }
         for some in Vec::from_iter(by_owner(batch)).chunks(REQUEST_INODES) {
-            stored.preload(&Vec::from_iter(some.iter().map(|(owner, _)| Ino(*owner).block()))).await;
+            stored
+                .preload(&Vec::from_iter(
+                    some.iter().map(|(owner, _)| Ino(*owner).block()),
+                ))
+                .await;
             for owned in some {
-                owners.extend((uses_all(source, Ino(owned.0), &owned.1).await != Ok(true)).then(|| owned.clone()));
+                owners.extend(
+                    (uses_all(source, Ino(owned.0), &owned.1).await != Ok(true))
+                        .then(|| owned.clone()),
+                );
             }
         }
         (inodes, owners)
@@ -41,7 +52,11 @@ impl FileSystem {
 
     async fn is_sound_file(&self, source: Source<'_>, ino: Ino) -> Result<bool> {
         let inode = load(source, ino).await?;
-        if inode.is_directory() || inode.is_orphan() || inode.lacks_names() || inode.flags & (MENDED | RESIDUE) != 0 {
+        if inode.is_directory()
+            || inode.is_orphan()
+            || inode.lacks_names()
+            || inode.flags & (MENDED | RESIDUE) != 0
+        {
             return Ok(false);
         }
         let records = parents::all(source, &inode).await?;

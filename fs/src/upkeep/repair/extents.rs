@@ -1,6 +1,8 @@
-//! Rebuilds the tree of a file from its intact leaves, and the rest from the tags, which name each block's owner and offset.
+//! Rebuilds the tree of a file from its intact leaves, and the rest from the tags, which name each
+//! block's owner and offset.
 //!
-//! The flag [`MENDED`] keeps programs and the collector away from the file until its tree is complete, also after a crash.
+//! The flag [`MENDED`] keeps programs and the collector away from the file until its tree is
+//! complete, also after a crash.
 
 use super::IsWhole;
 use super::inodes::{own_parent, store};
@@ -41,14 +43,23 @@ fn is_replaced(inode: &Inode) -> bool {
     inode.parents == [own_parent(inode.ino)] && inode.size == 0
 }
 
-/// A key of the old tree with its run. Without a run, the file's blocks up to the next key are unknown.
+/// A key of the old tree with its run. Without a run, the file's blocks up to the next key are
+/// unknown.
 type Known = (u64, Option<Run>);
 
-/// Keeps the records that the tags confirm, and takes the other parts of the file from the tags. `tagged` is in disk order.
+/// Keeps the records that the tags confirm, and takes the other parts of the file from the tags.
+/// `tagged` is in disk order.
 fn combine(records: &[Known], tagged: &[Run]) -> Vec<Run> {
     let is_confirmed = |run: &Run| {
         let around = tagged[..tagged.partition_point(|other| other.start <= run.start)].last();
-        around.and_then(|around| around.clip(run.at, run.end())).is_some_and(|same| same == Run { unwritten: false, ..*run })
+        around
+            .and_then(|around| around.clip(run.at, run.end()))
+            .is_some_and(|same| {
+                same == Run {
+                    unwritten: false,
+                    ..*run
+                }
+            })
     };
     let mut runs = Vec::new();
     for (index, (key, run)) in records.iter().enumerate() {
@@ -71,14 +82,24 @@ fn append(runs: &mut Vec<Run>, run: Run) {
 }
 
 impl FileSystem {
-    /// Keeps the block with the latest write wherever runs overlap. A crash can leak early data, or the blocks that it has replaced.
-    /// Blocks of the same age all stay. The runs must be in the order of the file.
+    /// Keeps the block with the latest write wherever runs overlap. A crash can leak early data, or
+    /// the blocks that it has replaced. Blocks of the same age all stay. The runs must be in the
+    /// order of the file.
     async fn newest(&self, runs: Vec<Run>) -> Result<Vec<Run>> {
-        let (mut later, mut rivals, mut newest, mut at) = (runs.into_iter().peekable(), Vec::<Run>::new(), Vec::new(), 0);
+        let (mut later, mut rivals, mut newest, mut at) = (
+            runs.into_iter().peekable(),
+            Vec::<Run>::new(),
+            Vec::new(),
+            0,
+        );
         while let Some(first) = rivals.first().or(later.peek()) {
             at = first.at.max(at);
             rivals.extend(std::iter::from_fn(|| later.next_if(|run| run.at <= at)));
-            let end = rivals.iter().map(Run::end).chain(later.peek().map(|run| run.at)).fold(at + u64::from(TAGS_MAX), u64::min);
+            let end = rivals
+                .iter()
+                .map(Run::end)
+                .chain(later.peek().map(|run| run.at))
+                .fold(at + u64::from(TAGS_MAX), u64::min);
             let parts = Vec::from_iter(rivals.iter().filter_map(|run| run.clip(at, end)));
             if let [only] = parts[..] {
                 append(&mut newest, only);
@@ -91,7 +112,9 @@ impl FileSystem {
                     let counter = |tags: &[(Tag, u64)]| tags.get(n).map(|(_, counter)| *counter);
                     let latest = dated.iter().filter_map(|(_, tags)| counter(tags)).max();
                     let winners = dated.iter().filter(|(_, tags)| counter(tags) == latest);
-                    winners.filter_map(|(part, _)| part.clip(at, at + 1)).for_each(|block| append(&mut newest, block));
+                    winners
+                        .filter_map(|(part, _)| part.clip(at, at + 1))
+                        .for_each(|block| append(&mut newest, block));
                 }
             }
             at = end;
@@ -108,9 +131,18 @@ impl FileSystem {
             let visit = btree::visit(Source::disk(self.disk()), inode, from).await;
             next = visit.next;
             match damage(visit.leaf)? {
-                Ok(leaf) => records.extend((0..leaf.len()).filter(|index| leaf.key(*index) >= from).map(|index| {
-                    (leaf.key(index), leaf.value(index).and_then(|value| Run::decode(leaf.key(index), &value, inode).ok()))
-                })),
+                Ok(leaf) => records.extend(
+                    (0..leaf.len())
+                        .filter(|index| leaf.key(*index) >= from)
+                        .map(|index| {
+                            (
+                                leaf.key(index),
+                                leaf.value(index).and_then(|value| {
+                                    Run::decode(leaf.key(index), &value, inode).ok()
+                                }),
+                            )
+                        }),
+                ),
                 Err(_) => records.push((from, None)),
             }
         }
@@ -120,17 +152,29 @@ impl FileSystem {
     async fn kept_in_place(&self, ino: Ino) -> Result<BTreeMap<BlockNo, BlockNo>> {
         let _tokens = self.tokens(&[(ino.object(), Mode::Shared)]).await?;
         let (source, mut kept) = (Source::disk(self.disk()), BTreeMap::new());
-        if let Ok(Some(history)) = damage(async { History::of(source, &self.load(source, ino).await?).await }.await)? {
-            let stays = |record: &Record| record.place == Place::Stays && !planted::is(Bug::RepairIgnoresHistory);
-            let mut note = |record: Record| kept.extend(stays(&record).then(|| (record.blocks.start, record.blocks.end())));
-            // Blocks of a damaged part count as the file's. If that makes the tags ambiguous, the repair says so.
+        if let Ok(Some(history)) =
+            damage(async { History::of(source, &self.load(source, ino).await?).await }.await)?
+        {
+            let stays = |record: &Record| {
+                record.place == Place::Stays && !planted::is(Bug::RepairIgnoresHistory)
+            };
+            let mut note = |record: Record| {
+                kept.extend(stays(&record).then(|| (record.blocks.start, record.blocks.end())))
+            };
+            // Blocks of a damaged part count as the file's. If that makes the tags ambiguous, the
+            // repair says so.
             let _ = damage(history.visit(source, 0..u64::MAX, &mut note).await)?;
         }
         Ok(kept)
     }
 
-    /// Closes files to programs, and finds their blocks. The caller must pass each result to `rebuild_extents`.
-    pub(super) async fn search_extents(&self, files: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<BTreeMap<Ino, Found>> {
+    /// Closes files to programs, and finds their blocks. The caller must pass each result to
+    /// `rebuild_extents`.
+    pub(super) async fn search_extents(
+        &self,
+        files: &BTreeSet<Ino>,
+        progress: Progress<'_>,
+    ) -> Result<BTreeMap<Ino, Found>> {
         let mut found = BTreeMap::new();
         for ino in files {
             // A program may have replaced the contents by a small file since the check.
@@ -139,48 +183,114 @@ impl FileSystem {
                 && !before.is_orphan()
                 && (before.root().is_ok() || before.flags & EMPTIED != 0)
             {
-                store(work, &Inode { flags: before.flags | MENDED, ..before.clone() }, &|| true).await?;
+                store(
+                    work,
+                    &Inode {
+                        flags: before.flags | MENDED,
+                        ..before.clone()
+                    },
+                    &|| true,
+                )
+                .await?;
                 self.show_in_tags(*ino).await?;
                 let kept = self.kept_in_place(*ino).await?;
-                found.insert(*ino, Found { before, kept, runs: Vec::new(), is_partial: false });
+                found.insert(
+                    *ino,
+                    Found {
+                        before,
+                        kept,
+                        runs: Vec::new(),
+                        is_partial: false,
+                    },
+                );
             }
         }
         // Early data has the tags of its file too, and its writer frees it when the link fails.
-        let _lockout = if found.is_empty() { None } else { Some(self.disk().lock_out_early_data().await?) };
+        let _lockout = if found.is_empty() {
+            None
+        } else {
+            Some(self.disk().lock_out_early_data().await?)
+        };
         // An inode that a repair has replaced may have a mark in its generation.
-        let (mut sweep, marks) = (Sweep::new(self.disk()), (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two());
+        let (mut sweep, marks) = (
+            Sweep::new(self.disk()),
+            (u64::from(self.disk().snapshots().made.0) + 1).next_power_of_two(),
+        );
         while !found.is_empty()
             && let Some(batch) = sweep.next(self.disk()).await?
         {
             for (start, tag) in batch.into_iter().filter(|(_, tag)| tag.kind == Kind::Data) {
-                let Some(Found { before, kept, runs, .. }) = found.get_mut(&Ino(tag.owner)) else { continue };
+                let Some(Found {
+                    before, kept, runs, ..
+                }) = found.get_mut(&Ino(tag.owner))
+                else {
+                    continue;
+                };
                 // A crash may have leaked blocks of an earlier inode with the same number.
-                let is_own = (tag.birth == BIRTH_UNKNOWN || u64::from(marked_for(before.generation, tag).0) < marks)
-                    && kept.range(..=start).next_back().is_none_or(|(_, end)| *end <= start);
+                let is_own = (tag.birth == BIRTH_UNKNOWN
+                    || u64::from(marked_for(before.generation, tag).0) < marks)
+                    && kept
+                        .range(..=start)
+                        .next_back()
+                        .is_none_or(|(_, end)| *end <= start);
                 match runs.last_mut() {
                     _ if !is_own || tag.offset > FILE_SIZE_MAX / BLOCK_SIZE as u64 => {}
-                    Some(last) if (last.extent().end(), last.end()) == (start, tag.offset) => last.len += 1,
-                    _ => runs.push(Run { at: tag.offset, start, len: 1, unwritten: false }),
+                    Some(last) if (last.extent().end(), last.end()) == (start, tag.offset) => {
+                        last.len += 1
+                    }
+                    _ => runs.push(Run {
+                        at: tag.offset,
+                        start,
+                        len: 1,
+                        unwritten: false,
+                    }),
                 }
             }
             progress("searching for blocks", sweep.swept, sweep.sizes.blocks());
         }
-        found.values_mut().for_each(|file| file.is_partial = sweep.lost > 0);
+        found
+            .values_mut()
+            .for_each(|file| file.is_partial = sweep.lost > 0);
         Ok(found)
     }
 
-    /// Replaces a file's tree, and opens the file to programs again. Keeps the old tree if the tags leave a doubt.
-    pub(super) async fn rebuild_extents(&self, ino: Ino, found: Option<Found>, is_whole: IsWhole<'_>) -> Result<()> {
-        let Found { before, runs, is_partial, .. } = found.ok_or(FsError::Stale)?;
+    /// Replaces a file's tree, and opens the file to programs again. Keeps the old tree if the tags
+    /// leave a doubt.
+    pub(super) async fn rebuild_extents(
+        &self,
+        ino: Ino,
+        found: Option<Found>,
+        is_whole: IsWhole<'_>,
+    ) -> Result<()> {
+        let Found {
+            before,
+            runs,
+            is_partial,
+            ..
+        } = found.ok_or(FsError::Stale)?;
         let has_tree = before.flags & EMPTIED == 0;
-        let runs = combine(&if has_tree { self.old_records(&before).await? } else { vec![(0, None)] }, &runs);
+        let runs = combine(
+            &if has_tree {
+                self.old_records(&before).await?
+            } else {
+                vec![(0, None)]
+            },
+            &runs,
+        );
         // A restore points back at older blocks, so their age proves nothing.
-        let runs = if before.flags & RETURNED == 0 { self.newest(runs).await? } else { runs };
+        let runs = if before.flags & RETURNED == 0 {
+            self.newest(runs).await?
+        } else {
+            runs
+        };
         let (work, mut inode) = self.edit_again(&before).await?;
         if has_tree && (is_partial || runs.windows(2).any(|pair| pair[0].end() > pair[1].at)) {
             inode.flags &= !MENDED;
             store(work, &inode, &|| true).await?;
-            return Err(FsError::corrupt(ino.block(), "the tags of the file's blocks are lost or ambiguous"));
+            return Err(FsError::corrupt(
+                ino.block(),
+                "the tags of the file's blocks are lost or ambiguous",
+            ));
         }
         inode.flags |= EMPTIED;
         inode.make_tree();
@@ -188,13 +298,16 @@ impl FileSystem {
         store(work, &inode, is_whole).await?;
         for some in runs.chunks(RUNS_MAX) {
             let (mut work, mut inode) = self.edit_again(&before).await?;
-            let after = extent::replace(&mut work.tx, &mut inode, some[0].at, u64::MAX, some, &[]).await?;
+            let after =
+                extent::replace(&mut work.tx, &mut inode, some[0].at, u64::MAX, some, &[]).await?;
             inode.write(&mut work.tx, &after);
             work.commit().await?;
         }
         let (work, mut inode) = self.edit_again(&before).await?;
         if is_replaced(&inode) {
-            inode.size = runs.last().map_or(0, |run| FILE_SIZE_MAX.min(run.end() * BLOCK_SIZE as u64));
+            inode.size = runs
+                .last()
+                .map_or(0, |run| FILE_SIZE_MAX.min(run.end() * BLOCK_SIZE as u64));
         }
         inode.flags &= !(MENDED | EMPTIED);
         inode.data_version += 1;
@@ -205,6 +318,10 @@ impl FileSystem {
     /// Like `edit`, but fails if a program has removed the file, which frees its blocks.
     async fn edit_again(&self, before: &Inode) -> Result<(Work<'_>, Inode)> {
         let (work, inode) = self.edit(before.ino).await?;
-        if inode.generation != before.generation || inode.is_orphan() { Err(FsError::Stale) } else { Ok((work, inode)) }
+        if inode.generation != before.generation || inode.is_orphan() {
+            Err(FsError::Stale)
+        } else {
+            Ok((work, inode))
+        }
     }
 }

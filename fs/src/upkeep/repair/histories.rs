@@ -1,5 +1,5 @@
-//! Drops the damaged parts of histories, and of removed inodes. The live file stays as it is. Finds the histories of
-//! damaged inodes, so that their snapshots outlive them.
+//! Drops the damaged parts of histories, and of removed inodes. The live file stays as it is. Finds
+//! the histories of damaged inodes, so that their snapshots outlive them.
 
 use super::IsWhole;
 use super::inodes::commit;
@@ -27,12 +27,26 @@ pub(super) struct Past {
 impl Past {
     fn decode(ino: Ino, root: BlockNo, bytes: &Block) -> Option<Past> {
         let generation = btree::generation_of(bytes, root)?;
-        let owner = Inode::new(ino, generation, FileKind::File.mode_bits(), 0, 0, Time::default());
+        let owner = Inode::new(
+            ino,
+            generation,
+            FileKind::File.mode_bits(),
+            0,
+            0,
+            Time::default(),
+        );
         // The other nodes are too large for a root.
-        Some(Past { generation, level: btree::decode_block(bytes, root, &History::empty(&owner, root)).ok()?.level(), root })
+        Some(Past {
+            generation,
+            level: btree::decode_block(bytes, root, &History::empty(&owner, root))
+                .ok()?
+                .level(),
+            root,
+        })
     }
 
-    /// Gives the history to the inode that replaces its owner. A tag knows only the low half of a generation.
+    /// Gives the history to the inode that replaces its owner. A tag knows only the low half of a
+    /// generation.
     pub(super) fn pass_to(self, inode: &mut Inode) {
         if [self.generation, u64::from(self.generation as u32)].contains(&inode.generation) {
             (inode.generation, inode.age.history) = (self.generation, Some(self.root));
@@ -42,7 +56,11 @@ impl Past {
 
 impl FileSystem {
     /// Finds the histories of damaged inodes by their tags.
-    pub(super) async fn search_histories(&self, inodes: &BTreeSet<Ino>, progress: Progress<'_>) -> Result<BTreeMap<Ino, Past>> {
+    pub(super) async fn search_histories(
+        &self,
+        inodes: &BTreeSet<Ino>,
+        progress: Progress<'_>,
+    ) -> Result<BTreeMap<Ino, Past>> {
         let (mut found, mut all) = (BTreeMap::new(), Changed::after(self.disk(), 0));
         while !inodes.is_empty()
             && !self.disk().snapshots().all.is_empty()
@@ -50,11 +68,22 @@ impl FileSystem {
         {
             let (done, total) = all.progress();
             progress("searching for snapshots", done, total);
-            let may_be_root = |tag: &Tag| (tag.kind, tag.offset) == (Kind::History, 0) && inodes.contains(&Ino(tag.owner));
+            let may_be_root = |tag: &Tag| {
+                (tag.kind, tag.offset) == (Kind::History, 0) && inodes.contains(&Ino(tag.owner))
+            };
             for (block, tag) in batch.into_iter().filter(|(_, tag)| may_be_root(tag)) {
-                let read = read_each(self.disk(), &[block]).await?.into_iter().flatten().next();
-                if let Some(past) = read.and_then(|read| Past::decode(Ino(tag.owner), block, &read.data)) {
-                    found.entry(Ino(tag.owner)).and_modify(|best| *best = past.max(*best)).or_insert(past);
+                let read = read_each(self.disk(), &[block])
+                    .await?
+                    .into_iter()
+                    .flatten()
+                    .next();
+                if let Some(past) =
+                    read.and_then(|read| Past::decode(Ino(tag.owner), block, &read.data))
+                {
+                    found
+                        .entry(Ino(tag.owner))
+                        .and_modify(|best| *best = past.max(*best))
+                        .or_insert(past);
                 }
             }
         }
@@ -62,20 +91,39 @@ impl FileSystem {
     }
 
     pub(super) async fn is_removed(&self, ino: Ino) -> bool {
-        let Ok(_tokens) = self.tokens(&[(ino.object(), Mode::Shared)]).await else { return false };
-        load_even_removed(Source::disk(self.disk()), ino).await.is_ok_and(|inode| inode.age.until.is_some())
+        let Ok(_tokens) = self.tokens(&[(ino.object(), Mode::Shared)]).await else {
+            return false;
+        };
+        load_even_removed(Source::disk(self.disk()), ino)
+            .await
+            .is_ok_and(|inode| inode.age.until.is_some())
     }
 
     pub(super) async fn mend_history(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         let mut next = Some(0);
         while let Some(from) = next {
-            let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+            let mut work = self
+                .begin_for(
+                    Duty::Bare,
+                    &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+                )
+                .await?;
             let inode = load_even_removed(work.tx.source(), ino).await?;
             next = match damage(History::of(work.tx.source(), &inode).await)? {
-                Ok(Some(history)) => self.mend_records(&mut work.tx, &inode, history, from).await?,
+                Ok(Some(history)) => {
+                    self.mend_records(&mut work.tx, &inode, history, from)
+                        .await?
+                }
                 Ok(None) => None,
                 Err(_) => {
-                    Inode { age: Age { history: None, ..inode.age }, ..inode }.write(&mut work.tx, &[]);
+                    Inode {
+                        age: Age {
+                            history: None,
+                            ..inode.age
+                        },
+                        ..inode
+                    }
+                    .write(&mut work.tx, &[]);
                     None
                 }
             };
@@ -99,8 +147,17 @@ impl FileSystem {
         let values = btree::range(tx.source(), &history, from, PORTION).await?;
         for (key, value) in &values {
             let is_sound = match Record::decode(*key, value).map(|record| record.owned(inode.ino)) {
-                Some(Some((blocks, tag))) => damage(self.disk().tags(blocks.start, blocks.len).await.map_err(FsError::from))?
-                    .is_ok_and(|tags| tags.into_iter().map(claim).eq((0..blocks.len).map(|n| claim(tag.nth(n))))),
+                Some(Some((blocks, tag))) => damage(
+                    self.disk()
+                        .tags(blocks.start, blocks.len)
+                        .await
+                        .map_err(FsError::from),
+                )?
+                .is_ok_and(|tags| {
+                    tags.into_iter()
+                        .map(claim)
+                        .eq((0..blocks.len).map(|n| claim(tag.nth(n))))
+                }),
                 decoded => decoded.is_some(),
             };
             if !is_sound {
@@ -110,15 +167,28 @@ impl FileSystem {
         Ok(values.last().and_then(|(key, _)| key.checked_add(1)))
     }
 
-    /// Empties a removed inode whose own structures are damaged. Its snapshots then find no version of it, and report that.
+    /// Empties a removed inode whose own structures are damaged. Its snapshots then find no version
+    /// of it, and report that.
     async fn give_up_removed(&self, ino: Ino, is_whole: IsWhole<'_>) -> Result<()> {
         if !self.is_removed(ino).await || damage(self.require_whole(ino, u32::MAX).await)?.is_ok() {
             return Ok(());
         }
-        let mut work = self.begin_for(Duty::Bare, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self
+            .begin_for(
+                Duty::Bare,
+                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+            )
+            .await?;
         let old = load_even_removed(work.tx.source(), ino).await?;
-        let age = Age { since: old.age.until.ok_or(FsError::Stale)?, ..old.age };
-        Inode { age, ..Inode::new(ino, old.generation, old.mode, old.uid, old.gid, old.ctime) }.write(&mut work.tx, &[]);
+        let age = Age {
+            since: old.age.until.ok_or(FsError::Stale)?,
+            ..old.age
+        };
+        Inode {
+            age,
+            ..Inode::new(ino, old.generation, old.mode, old.uid, old.gid, old.ctime)
+        }
+        .write(&mut work.tx, &[]);
         commit(work, is_whole).await
     }
 }

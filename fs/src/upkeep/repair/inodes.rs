@@ -5,7 +5,9 @@ use super::directories::COUNTER_MARGIN;
 use super::histories::Past;
 use crate::error::{FsError, Result};
 use crate::ops::{FileSystem, Locks, Work, first_block, xattr};
-use crate::store::inode::{Age, Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent};
+use crate::store::inode::{
+    Age, Body, EMPTIED, FileKind, HAS_ACCESS_ACL, Ino, Inode, MENDED, Parent,
+};
 use crate::store::transaction::Duty;
 use crate::store::{btree, directory, parents};
 use crate::upkeep::check::{Name, damage, possible_size};
@@ -14,10 +16,14 @@ use bytes::Bytes;
 use cluster::BlockNo;
 use sld::{After, Kind, Mode, Tag};
 
-/// A record that makes an inode its own parent, like the root. The collector moves other inodes with only this record to
-/// `lost+found`.
+/// A record that makes an inode its own parent, like the root. The collector moves other inodes
+/// with only this record to `lost+found`.
 pub(super) fn own_parent(ino: Ino) -> Parent {
-    Parent { dir: ino.0, hash: 0, seq: 0 }
+    Parent {
+        dir: ino.0,
+        hash: 0,
+        seq: 0,
+    }
 }
 
 /// Writes an inode, and commits the work unless a copy has gone missing.
@@ -27,13 +33,22 @@ pub(super) async fn store(mut work: Work<'_>, inode: &Inode, is_whole: IsWhole<'
 }
 
 pub(super) async fn commit(work: Work<'_>, is_whole: IsWhole<'_>) -> Result<()> {
-    if is_whole() { work.commit().await.map(drop) } else { Err(FsError::Again) }
+    if is_whole() {
+        work.commit().await.map(drop)
+    } else {
+        Err(FsError::Again)
+    }
 }
 
 impl FileSystem {
     /// Begins a change of one inode.
     pub(super) async fn edit(&self, ino: Ino) -> Result<(Work<'_>, Inode)> {
-        let work = self.begin_for(Duty::Repair, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let work = self
+            .begin_for(
+                Duty::Repair,
+                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+            )
+            .await?;
         let inode = self.load(work.tx.source(), ino).await?;
         Ok((work, inode))
     }
@@ -43,14 +58,29 @@ impl FileSystem {
         if self.superblock().hash_key == [0; 16] {
             return Err(FsError::corrupt(block, "the key of the names is lost"));
         }
-        let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(self.whole(), Mode::Exclusive)])).await?;
-        let tag = Tag { kind: Kind::Super, ..Tag::default() };
-        work.tx.write(self.whole(), block, self.superblock().encode(block).into(), tag, &[]);
+        let mut work = self
+            .begin_for(
+                Duty::Repair,
+                &mut Locks::new([(self.whole(), Mode::Exclusive)]),
+            )
+            .await?;
+        let tag = Tag {
+            kind: Kind::Super,
+            ..Tag::default()
+        };
+        work.tx.write(
+            self.whole(),
+            block,
+            self.superblock().encode(block).into(),
+            tag,
+            &[],
+        );
         work.commit().await.map(drop)
     }
 
-    /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A directory keeps its name. A file
-    /// loses it, because its size is unknown, and programs must not take the rest for the original.
+    /// Replaces a damaged inode by an empty one that belongs to root. The next round fills it. A
+    /// directory keeps its name. A file loses it, because its size is unknown, and programs must
+    /// not take the rest for the original.
     pub(super) async fn replace_inode(
         &self,
         ino: Ino,
@@ -58,19 +88,42 @@ impl FileSystem {
         past: Option<Past>,
         is_whole: IsWhole<'_>,
     ) -> Result<()> {
-        let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(ino.object(), Mode::Exclusive)])).await?;
+        let mut work = self
+            .begin_for(
+                Duty::Repair,
+                &mut Locks::new([(ino.object(), Mode::Exclusive)]),
+            )
+            .await?;
         let error = match damage(self.load_tagged(ino).await)? {
             Ok(_) | Err(FsError::Stale) => return Ok(()),
             Err(error) => error,
         };
-        let tags = damage(self.disk().tags(ino.block(), 1).await.map_err(FsError::from))?.unwrap_or_default();
-        if tags.iter().any(|tag| tag.kind == Kind::Removed) && !matches!(error, FsError::TooNew(_)) {
+        let tags = damage(
+            self.disk()
+                .tags(ino.block(), 1)
+                .await
+                .map_err(FsError::from),
+        )?
+        .unwrap_or_default();
+        if tags.iter().any(|tag| tag.kind == Kind::Removed) && !matches!(error, FsError::TooNew(_))
+        {
             // Only snapshots needed it. They report the empty inode as damage, until it expires.
             let made = self.disk().snapshots().made;
-            let age = Age { since: made, until: Some(made), ..Age::default() };
+            let age = Age {
+                since: made,
+                until: Some(made),
+                ..Age::default()
+            };
             work.tx.set_duty(Duty::Bare);
-            return store(work, &Inode { age, ..Inode::new(ino, 1, FileKind::File.mode_bits(), 0, 0, self.now()) }, is_whole)
-                .await;
+            return store(
+                work,
+                &Inode {
+                    age,
+                    ..Inode::new(ino, 1, FileKind::File.mode_bits(), 0, 0, self.now())
+                },
+                is_whole,
+            )
+            .await;
         }
         if matches!(error, FsError::TooNew(_)) || tags.iter().any(|tag| tag.kind != Kind::Inode) {
             return Err(error);
@@ -79,48 +132,92 @@ impl FileSystem {
             flags: MENDED,
             ..Inode::new(ino, generation, kind.mode_bits() | mode, 0, 0, self.now())
         };
-        // The generation distinguishes the file's blocks from those of earlier inodes in this place.
-        let generation = name.map(|(_, name)| name.entry.generation).or(tags.first().map(|tag| tag.birth.into()));
+        // The generation distinguishes the file's blocks from those of earlier inodes in this
+        // place.
+        let generation = name
+            .map(|(_, name)| name.entry.generation)
+            .or(tags.first().map(|tag| tag.birth.into()));
         let mut inode = new(FileKind::File, generation.ok_or(error)?, 0o600);
         inode.flags |= EMPTIED;
         match name {
             Some((dir, Name { hash, entry })) if entry.kind == FileKind::Directory => {
                 inode = new(entry.kind, entry.generation, 0o700);
                 inode.add_record(entry.record(dir, *hash), &entry.name);
-                raise(&mut inode, entry.generation.max(self.now().as_nanos()).saturating_add(COUNTER_MARGIN));
+                raise(
+                    &mut inode,
+                    entry
+                        .generation
+                        .max(self.now().as_nanos())
+                        .saturating_add(COUNTER_MARGIN),
+                );
             }
-            _ => inode.add_record(own_parent(ino), name.map_or(&[], |(_, name)| &name.entry.name)),
+            _ => inode.add_record(
+                own_parent(ino),
+                name.map_or(&[], |(_, name)| &name.entry.name),
+            ),
         }
         past.into_iter().for_each(|past| past.pass_to(&mut inode));
         store(work, &inode, is_whole).await
     }
 
     /// Replaces the damaged root directory by an empty one. The next round fills it.
-    pub(super) async fn replace_root(&self, past: Option<Past>, is_whole: IsWhole<'_>) -> Result<()> {
+    pub(super) async fn replace_root(
+        &self,
+        past: Option<Past>,
+        is_whole: IsWhole<'_>,
+    ) -> Result<()> {
         let (root, now) = (self.root(), self.now());
-        let generation =
-            self.generation_in_tree(root).await?.or(past.map(|past| past.generation)).unwrap_or(now.as_nanos()).max(1);
-        let work = self.begin_for(Duty::Repair, &mut Locks::new([(root.object(), Mode::Exclusive)])).await?;
+        let generation = self
+            .generation_in_tree(root)
+            .await?
+            .or(past.map(|past| past.generation))
+            .unwrap_or(now.as_nanos())
+            .max(1);
+        let work = self
+            .begin_for(
+                Duty::Repair,
+                &mut Locks::new([(root.object(), Mode::Exclusive)]),
+            )
+            .await?;
         match damage(self.load(work.tx.source(), root).await)? {
             Ok(inode) if inode.is_directory() => return Ok(()),
             Err(error @ FsError::TooNew(_)) => return Err(error),
             _ => {}
         }
-        let empty = Inode::new(root, generation, FileKind::Directory.mode_bits() | 0o700, 0, 0, now);
-        let mut inode = Inode { flags: MENDED, links: 1, spare: self.superblock().spare(), ..empty };
+        let empty = Inode::new(
+            root,
+            generation,
+            FileKind::Directory.mode_bits() | 0o700,
+            0,
+            0,
+            now,
+        );
+        let mut inode = Inode {
+            flags: MENDED,
+            links: 1,
+            spare: self.superblock().spare(),
+            ..empty
+        };
         inode.parents.push(own_parent(root));
         past.into_iter().for_each(|past| past.pass_to(&mut inode));
         raise(&mut inode, now.as_nanos().saturating_add(COUNTER_MARGIN));
         store(work, &inode, is_whole).await
     }
 
-    /// The generation that the blocks of a directory's tree name. Only an inode with this generation can read them.
+    /// The generation that the blocks of a directory's tree name. Only an inode with this
+    /// generation can read them.
     async fn generation_in_tree(&self, dir: Ino) -> Result<Option<u64>> {
         let mut sweep = Sweep::new(self.disk());
         while let Some(batch) = sweep.next(self.disk()).await? {
-            for (block, _) in batch.into_iter().filter(|(_, tag)| (tag.kind, tag.owner) == (Kind::Directory, dir.0)) {
+            for (block, _) in batch
+                .into_iter()
+                .filter(|(_, tag)| (tag.kind, tag.owner) == (Kind::Directory, dir.0))
+            {
                 let stored = self.disk().stored(&[block]).await.unwrap_or_default();
-                if let Some(generation) = stored.first().and_then(|read| btree::generation_of(&read.data, block)) {
+                if let Some(generation) = stored
+                    .first()
+                    .and_then(|read| btree::generation_of(&read.data, block))
+                {
                     return Ok(Some(generation));
                 }
             }
@@ -133,7 +230,9 @@ impl FileSystem {
         let (source, was_named) = (work.tx.source(), !inode.is_orphan());
         inode.links = inode.parents.len() as u32;
         for block in std::mem::take(&mut inode.overflow) {
-            if let Ok(records) = damage(parents::overflow(source, &inode, BlockNo::unpack(block)).await)? {
+            if let Ok(records) =
+                damage(parents::overflow(source, &inode, BlockNo::unpack(block)).await)?
+            {
                 inode.links += records.len() as u32;
                 inode.overflow.push(block);
             }
@@ -141,7 +240,18 @@ impl FileSystem {
         if was_named && inode.is_orphan() && inode.has_space_for_record() {
             inode.add_record(own_parent(ino), b"");
         }
-        if damage(xattr::expected_flags(source, &Inode { attribute_block: 0, ..inode.clone() }).await)?.is_err() {
+        if damage(
+            xattr::expected_flags(
+                source,
+                &Inode {
+                    attribute_block: 0,
+                    ..inode.clone()
+                },
+            )
+            .await,
+        )?
+        .is_err()
+        {
             inode.attributes_inline = Bytes::new();
         }
         if damage(xattr::expected_flags(source, &inode).await)?.is_err() {
@@ -156,15 +266,31 @@ impl FileSystem {
         store(work, &inode, is_whole).await
     }
 
-    pub(super) async fn raise_counter(&self, dir: Ino, seq: u64, is_whole: IsWhole<'_>) -> Result<()> {
+    pub(super) async fn raise_counter(
+        &self,
+        dir: Ino,
+        seq: u64,
+        is_whole: IsWhole<'_>,
+    ) -> Result<()> {
         let (work, mut inode) = self.edit(dir).await?;
         raise(&mut inode, seq);
         store(work, &inode, is_whole).await
     }
 
-    /// Removes an entry if it is unchanged. Its inode keeps the parent record, so the collector never frees it.
-    pub(super) async fn remove_entry(&self, dir: Ino, Name { hash, entry }: &Name, is_whole: IsWhole<'_>) -> Result<()> {
-        let mut work = self.begin_for(Duty::Repair, &mut Locks::new([(dir.object(), Mode::Exclusive)])).await?;
+    /// Removes an entry if it is unchanged. Its inode keeps the parent record, so the collector
+    /// never frees it.
+    pub(super) async fn remove_entry(
+        &self,
+        dir: Ino,
+        Name { hash, entry }: &Name,
+        is_whole: IsWhole<'_>,
+    ) -> Result<()> {
+        let mut work = self
+            .begin_for(
+                Duty::Repair,
+                &mut Locks::new([(dir.object(), Mode::Exclusive)]),
+            )
+            .await?;
         let inode = work.load_dir(dir).await?.clone();
         let (mut bucket, leaf) = directory::bucket(work.tx.source(), &inode, *hash).await?;
         if !bucket.entries.contains(entry) {
@@ -172,7 +298,15 @@ impl FileSystem {
         }
         bucket.entries.retain(|other| other != entry);
         work.before_entry(dir, self.now(), false)?;
-        let gone = work.put(dir, *hash, &bucket, directory::counter(&inode, &leaf)?, &[After::Block(entry.ino.block())]).await?;
+        let gone = work
+            .put(
+                dir,
+                *hash,
+                &bucket,
+                directory::counter(&inode, &leaf)?,
+                &[After::Block(entry.ino.block())],
+            )
+            .await?;
         work.after_entry(dir, self.now(), 0, gone)?;
         commit(work, is_whole).await
     }

@@ -25,23 +25,47 @@ struct Damaged {
     blocks: Vec<BlockNo>,
 }
 
-/// Creates a directory of three levels with files, directories and a second name of a file elsewhere.
+/// Creates a directory of three levels with files, directories and a second name of a file
+/// elsewhere.
 async fn prepare() -> Damaged {
     let fs = fresh(&[8192]).await;
-    let dir = fs.make(&ROOT, fs.root(), b"dir", NewNode::Directory, 0o755).await.unwrap().ino;
+    let dir = fs
+        .make(&ROOT, fs.root(), b"dir", NewNode::Directory, 0o755)
+        .await
+        .unwrap()
+        .ino;
     let mut names = BTreeMap::new();
     for i in 0..NAMES {
-        let node = if i % 10 == 0 { NewNode::Directory } else { NewNode::File };
-        let ino = fs.make(&ROOT, dir, &name(i), node, 0o755).await.unwrap().ino;
+        let node = if i % 10 == 0 {
+            NewNode::Directory
+        } else {
+            NewNode::File
+        };
+        let ino = fs
+            .make(&ROOT, dir, &name(i), node, 0o755)
+            .await
+            .unwrap()
+            .ino;
         names.insert(name(i), ino);
     }
-    let elsewhere = fs.make(&ROOT, fs.root(), b"elsewhere", NewNode::File, 0o644).await.unwrap().ino;
+    let elsewhere = fs
+        .make(&ROOT, fs.root(), b"elsewhere", NewNode::File, 0o644)
+        .await
+        .unwrap()
+        .ino;
     fs.link(elsewhere, dir, b"second name").await.unwrap();
     names.insert(b"second name".to_vec(), elsewhere);
     let inode = fs.inode(dir).await.unwrap();
     assert_eq!(inode.root().unwrap().level(), 2);
-    let blocks = btree::blocks(Source::disk(fs.disk()), &inode, usize::MAX).await.unwrap();
-    Damaged { fs, dir, names, blocks }
+    let blocks = btree::blocks(Source::disk(fs.disk()), &inode, usize::MAX)
+        .await
+        .unwrap();
+    Damaged {
+        fs,
+        dir,
+        names,
+        blocks,
+    }
 }
 
 impl Damaged {
@@ -60,10 +84,16 @@ impl Damaged {
         for (name, ino) in &self.names {
             assert_eq!(self.fs.lookup(self.dir, name).await.unwrap().ino, *ino);
         }
-        self.fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
+        self.fs
+            .collect(GcOptions::default(), &mut |_| true)
+            .await
+            .unwrap();
         let found = self.issues().await;
         assert!(found.is_clean(), "{:?}", found.issues);
-        assert_eq!(self.fs.attributes(self.dir).await.unwrap().nlink as usize, 2 + NAMES / 10);
+        assert_eq!(
+            self.fs.attributes(self.dir).await.unwrap().nlink as usize,
+            2 + NAMES / 10
+        );
     }
 }
 
@@ -72,10 +102,20 @@ async fn repair_restores_names_in_damaged_directories() {
     for every in [1, 2, 7, 1000] {
         let d = prepare().await;
         // The last blocks are the highest nodes.
-        d.blocks.iter().rev().step_by(every).for_each(|block| d.fs.memory().damage(*block));
-        assert_eq!(d.fs.plan_repair(&d.issues().await).await, [(d.dir, Change::Names)]);
+        d.blocks
+            .iter()
+            .rev()
+            .step_by(every)
+            .for_each(|block| d.fs.memory().damage(*block));
+        assert_eq!(
+            d.fs.plan_repair(&d.issues().await).await,
+            [(d.dir, Change::Names)]
+        );
         let (replaced, restored) = d.repair().await;
-        assert!(replaced > 0 && restored > 0, "{replaced} blocks, {restored} names");
+        assert!(
+            replaced > 0 && restored > 0,
+            "{replaced} blocks, {restored} names"
+        );
         assert_eq!(d.repair().await, (0, 0));
         d.assert_whole().await;
     }
@@ -84,13 +124,23 @@ async fn repair_restores_names_in_damaged_directories() {
 #[tokio::test]
 async fn interrupted_repairs_resume() {
     let d = prepare().await;
-    d.blocks.iter().for_each(|block| d.fs.memory().damage(*block));
+    d.blocks
+        .iter()
+        .for_each(|block| d.fs.memory().damage(*block));
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
     // The collector must not treat the inodes as lost.
-    d.fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
-    assert_eq!(d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await, Err(FsError::NotFound));
+    d.fs.collect(GcOptions::default(), &mut |_| true)
+        .await
+        .unwrap();
+    assert_eq!(
+        d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await,
+        Err(FsError::NotFound)
+    );
     let found = d.issues().await;
-    assert!(!found.is_sound() && d.fs.plan_repair(&found).await == [(d.dir, Change::Names)], "{found:?}");
+    assert!(
+        !found.is_sound() && d.fs.plan_repair(&found).await == [(d.dir, Change::Names)],
+        "{found:?}"
+    );
     assert_eq!(d.repair().await, (0, d.names.len() as u64));
     d.assert_whole().await;
 }
@@ -102,7 +152,8 @@ async fn repair_restores_names_from_unreachable_leaves() {
     for ino in d.names.values() {
         let mut inode = d.fs.inode(*ino).await.unwrap();
         inode.names.clear();
-        d.fs.memory().overwrite(ino.block(), inode.tag(sld::Kind::Inode, 0), inode.encode());
+        d.fs.memory()
+            .overwrite(ino.block(), inode.tag(sld::Kind::Inode, 0), inode.encode());
     }
     let inner = d.blocks.last().unwrap();
     d.fs.memory().damage(*inner);
@@ -114,28 +165,55 @@ async fn repair_restores_names_from_unreachable_leaves() {
 #[tokio::test]
 async fn repair_preserves_newly_created_names() {
     let d = prepare().await;
-    d.blocks.iter().for_each(|block| d.fs.memory().damage(*block));
+    d.blocks
+        .iter()
+        .for_each(|block| d.fs.memory().damage(*block));
     let dirs = BTreeSet::from([d.dir]);
     let lost = d.fs.lost_names(&dirs, &mut |_, _, _| {}).await.unwrap();
     d.fs.mend_directory(d.dir, &|| true).await.unwrap();
     assert_eq!(d.fs.lookup(d.dir, &name(5)).await, Err(FsError::NotFound));
-    let new = d.fs.make(&ROOT, d.dir, &name(5), NewNode::Directory, 0o755).await.unwrap();
-    assert_eq!(d.fs.restore_names(&dirs, &lost).await.unwrap() as usize, d.names.len() - 1);
+    let new =
+        d.fs.make(&ROOT, d.dir, &name(5), NewNode::Directory, 0o755)
+            .await
+            .unwrap();
+    assert_eq!(
+        d.fs.restore_names(&dirs, &lost).await.unwrap() as usize,
+        d.names.len() - 1
+    );
     let found = d.fs.lookup(d.dir, &name(5)).await.unwrap();
     assert_eq!((found.ino, found.kind), (new.ino, FileKind::Directory));
-    assert_eq!(d.fs.lookup(d.dir, &name(6)).await.unwrap().ino, d.names[&name(6)]);
+    assert_eq!(
+        d.fs.lookup(d.dir, &name(6)).await.unwrap().ino,
+        d.names[&name(6)]
+    );
     // The collector moves the other file to `lost+found`.
-    d.fs.collect(GcOptions::default(), &mut |_| true).await.unwrap();
-    let home = d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND).await.unwrap().ino;
-    assert_eq!(d.fs.lookup(home, &name(5)).await.unwrap().ino, d.names[&name(5)]);
+    d.fs.collect(GcOptions::default(), &mut |_| true)
+        .await
+        .unwrap();
+    let home =
+        d.fs.lookup(d.fs.root(), crate::ops::LOST_AND_FOUND)
+            .await
+            .unwrap()
+            .ino;
+    assert_eq!(
+        d.fs.lookup(home, &name(5)).await.unwrap().ino,
+        d.names[&name(5)]
+    );
 }
 
 #[tokio::test]
 async fn names_survive_a_lost_superblock() {
     let fs = fresh(&[4096]).await;
-    let file = fs.make(&ROOT, fs.root(), b"file", NewNode::File, 0o644).await.unwrap().ino;
-    fs.memory().damage(BlockNo::new(fs.root().block().mirror, 0));
-    let again = FileSystem::mount(fs.shared_disk(), crate::ops::tests::clock()).await.unwrap();
+    let file = fs
+        .make(&ROOT, fs.root(), b"file", NewNode::File, 0o644)
+        .await
+        .unwrap()
+        .ino;
+    fs.memory()
+        .damage(BlockNo::new(fs.root().block().mirror, 0));
+    let again = FileSystem::mount(fs.shared_disk(), crate::ops::tests::clock())
+        .await
+        .unwrap();
     assert_eq!(again.lookup(again.root(), b"file").await.unwrap().ino, file);
     let report = again.report().await;
     assert!(!report.is_sound() && report.files == 1, "{report:?}");

@@ -1,7 +1,7 @@
 //! Joins the record of names to that of inodes.
 //!
-//! Invariant: a revocation holds the lock of the names throughout. So a reply either sees the revocation, or its name is in the
-//! record when the revocation looks.
+//! Invariant: a revocation holds the lock of the names throughout. So a reply either sees the
+//! revocation, or its name is in the record when the revocation looks.
 
 use super::{KernelCache, Moment};
 use crate::kernel::names::{Names, Target};
@@ -19,7 +19,9 @@ pub(crate) struct Renaming<'a>(&'a KernelCache, [u64; 2]);
 impl Drop for Renaming<'_> {
     fn drop(&mut self) {
         let (mut names, now) = (self.0.names(), Instant::now());
-        self.1.iter().for_each(|directory| names.end_change(now, *directory));
+        self.1
+            .iter()
+            .for_each(|directory| names.end_change(now, *directory));
     }
 }
 
@@ -30,15 +32,28 @@ impl KernelCache {
 
     /// Whether the kernel knows an inode, and nothing has revoked or overtaken it since `start`.
     pub(crate) fn is_undisturbed(&self, start: Moment, ino: u64) -> bool {
-        self.shard(ino).lock().get(&ino).is_some_and(|inode| inode.revoked <= start.0)
+        self.shard(ino)
+            .lock()
+            .get(&ino)
+            .is_some_and(|inode| inode.revoked <= start.0)
     }
 
-    /// Call this before a name is sent, and after `record` of its inode. Returns how long the kernel may cache it, at most `ttl`.
-    pub(crate) fn record_name(&self, start: Moment, place: Place<'_>, target: Target, ttl: Duration) -> Duration {
+    /// Call this before a name is sent, and after `record` of its inode. Returns how long the
+    /// kernel may cache it, at most `ttl`.
+    pub(crate) fn record_name(
+        &self,
+        start: Moment,
+        place: Place<'_>,
+        target: Target,
+        ttl: Duration,
+    ) -> Duration {
         let (mut names, now) = (self.names(), Instant::now());
         if ttl.is_zero() || !names.admits(now, place.0) || !self.is_undisturbed(start, place.0) {
             // The next daemon would revive an expired record, and take this name for the wrong one.
-            if names.get(place.0, place.1).is_some_and(|old| old.until <= now) {
+            if names
+                .get(place.0, place.1)
+                .is_some_and(|old| old.until <= now)
+            {
                 names.remove(place.0, place.1);
             }
             return Duration::ZERO;
@@ -54,13 +69,16 @@ impl KernelCache {
         if from.0 == to.0 {
             names.begin_change(from.0, &[from.1, to.1]);
         } else {
-            [from, to].into_iter().for_each(|(directory, name)| names.begin_change(directory, &[name]));
+            [from, to]
+                .into_iter()
+                .for_each(|(directory, name)| names.begin_change(directory, &[name]));
         }
         Renaming(self, [from.0, to.0])
     }
 
-    /// Records a rename, upon whose reply the kernel moves its names with their lifetimes. `moved` has the inodes that have really
-    /// moved, there and back. Returns the directories whose attributes must be invalidated.
+    /// Records a rename, upon whose reply the kernel moves its names with their lifetimes. `moved`
+    /// has the inodes that have really moved, there and back. Returns the directories whose
+    /// attributes must be invalidated.
     pub(crate) fn record_rename(
         &self,
         start: Moment,
@@ -71,10 +89,13 @@ impl KernelCache {
         let mut names = self.names();
         let [from, to] = places;
         let is_calm = places.map(|(directory, _)| self.is_undisturbed(start, directory));
-        let mut invalid = places.map(|(directory, _)| self.overtake(directory, thread).then_some(directory));
+        let mut invalid =
+            places.map(|(directory, _)| self.overtake(directory, thread).then_some(directory));
         let records = places.map(|(directory, name)| names.remove(directory, name));
         for (source, target, place) in [(0, 1, to), (1, 0, from)] {
-            let (Some(node), Some((record, is_suspect))) = (moved[source], records[source]) else { continue };
+            let (Some(node), Some((record, is_suspect))) = (moved[source], records[source]) else {
+                continue;
+            };
             // A suspect is still right if no name barrier stands between the kernel and the truth.
             let is_sure = is_calm == [true; 2] && !names.is_shut(from.0) && !names.is_shut(to.0);
             let is_right = record.target.node == node && is_sure;

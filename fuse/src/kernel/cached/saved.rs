@@ -13,33 +13,63 @@ impl KernelCache {
     pub(crate) fn all_removed(&self) -> Removed {
         let mut all = Removed::new();
         for shard in &self.shards {
-            all.extend(
-                shard
-                    .lock()
-                    .inodes
-                    .iter()
-                    .filter_map(|(node, inode)| Some((*node, **inode.rest.as_ref()?.last_attributes.as_ref()?))),
-            );
+            all.extend(shard.lock().inodes.iter().filter_map(|(node, inode)| {
+                Some((*node, **inode.rest.as_ref()?.last_attributes.as_ref()?))
+            }));
         }
         all
     }
 
     /// Keeps an inode's slot in the mount state up to date.
     pub(super) fn note(&self, node: u64, inode: &mut Inode) {
-        let Inode { generation, lookups, is_file, .. } = *inode;
+        let Inode {
+            generation,
+            lookups,
+            is_file,
+            ..
+        } = *inode;
         let has_pages = inode.has_pages || inode.purging > 0;
-        self.mount_state.know(&mut inode.slot, Known { node, generation, lookups, is_file, has_pages });
+        self.mount_state.know(
+            &mut inode.slot,
+            Known {
+                node,
+                generation,
+                lookups,
+                is_file,
+                has_pages,
+            },
+        );
     }
 
-    /// Takes over the inodes and names in the mount state. `attributes` says whether the kernel may still have cached theirs.
+    /// Takes over the inodes and names in the mount state. `attributes` says whether the kernel may
+    /// still have cached theirs.
     pub(crate) fn revive(&self, attributes: bool, removed: &Removed) {
-        for (slot, Known { node, generation, lookups, is_file, has_pages }) in self.mount_state.known() {
-            let mut inode = Inode { generation, lookups, is_file, has_pages, slot: Some(slot), attributes, ..Inode::default() };
+        for (
+            slot,
+            Known {
+                node,
+                generation,
+                lookups,
+                is_file,
+                has_pages,
+            },
+        ) in self.mount_state.known()
+        {
+            let mut inode = Inode {
+                generation,
+                lookups,
+                is_file,
+                has_pages,
+                slot: Some(slot),
+                attributes,
+                ..Inode::default()
+            };
             if let Some(last) = removed.get(&node) {
                 inode.rest().last_attributes = Some(Box::new(*last));
             }
             self.shard(node).lock().inodes.insert(node, Box::new(inode));
         }
-        self.names().revive(Instant::now(), |node| self.generation(node));
+        self.names()
+            .revive(Instant::now(), |node| self.generation(node));
     }
 }

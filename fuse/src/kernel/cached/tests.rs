@@ -6,14 +6,23 @@ const TTL: Duration = Duration::from_secs(1);
 
 /// The reply to a thread about a file with data of this version.
 fn answer(thread: u32, version: u64) -> Answer {
-    Answer { thread, generation: 1, version: Some(version), ..Answer::default() }
+    Answer {
+        thread,
+        generation: 1,
+        version: Some(version),
+        ..Answer::default()
+    }
 }
 
 fn look_up(thread: u32, version: u64) -> Answer {
-    Answer { looked_up: true, ..answer(thread, version) }
+    Answer {
+        looked_up: true,
+        ..answer(thread, version)
+    }
 }
 
-/// The kernel may know millions of inodes, and drops them only when it needs their memory: about 1 KiB each.
+/// The kernel may know millions of inodes, and drops them only when it needs their memory: about 1
+/// KiB each.
 #[test]
 fn a_cached_inode_takes_little_memory() {
     assert!(size_of::<Inode>() <= 80, "{}", size_of::<Inode>());
@@ -22,18 +31,40 @@ fn a_cached_inode_takes_little_memory() {
 #[test]
 fn overtaken_replies_are_not_cached() {
     let cache = KernelCache::new(Arc::default());
-    let directory = |thread| Answer { version: None, ..answer(thread, 0) };
+    let directory = |thread| Answer {
+        version: None,
+        ..answer(thread, 0)
+    };
     let ask = |thread| cache.record(cache.begin(), 7, directory(thread), TTL);
-    assert_eq!(cache.record(cache.begin(), 7, Answer { looked_up: true, ..directory(0) }, TTL), TTL);
+    assert_eq!(
+        cache.record(
+            cache.begin(),
+            7,
+            Answer {
+                looked_up: true,
+                ..directory(0)
+            },
+            TTL
+        ),
+        TTL
+    );
     let late = cache.begin();
     assert!(cache.revoke(7).attributes);
     assert_eq!(cache.record(late, 7, directory(20), TTL), Duration::ZERO);
-    assert!(!cache.revoke(7).attributes, "nothing was cached, so nothing needs an invalidation");
-    // The first reply since the revocation: nothing may make the kernel drop it, so there must be nothing to invalidate.
+    assert!(
+        !cache.revoke(7).attributes,
+        "nothing was cached, so nothing needs an invalidation"
+    );
+    // The first reply since the revocation: nothing may make the kernel drop it, so there must be
+    // nothing to invalidate.
     assert_eq!(ask(21), Duration::ZERO);
     assert_eq!(ask(22), Duration::ZERO, "21 may still be asleep");
     assert!(!cache.revoke(7).attributes);
-    assert_eq!(ask(21), Duration::ZERO, "the last reply preceded a revocation");
+    assert_eq!(
+        ask(21),
+        Duration::ZERO,
+        "the last reply preceded a revocation"
+    );
     assert_eq!(ask(21), TTL, "the thread has processed that reply");
     assert_eq!(ask(22), TTL);
     assert!(cache.revoke(7).attributes);
@@ -46,7 +77,15 @@ fn data(version: u64) -> Data {
 
 /// Simulates a probe by thread 9 that finds its reply in the kernel's cache.
 fn ask(cache: &KernelCache, version: u64, whole: bool) -> NextStep {
-    cache.record(cache.begin(), 7, Answer { how: ReplyKind::Probe, ..answer(9, version) }, Duration::ZERO);
+    cache.record(
+        cache.begin(),
+        7,
+        Answer {
+            how: ReplyKind::Probe,
+            ..answer(9, version)
+        },
+        Duration::ZERO,
+    );
     cache.probed(7, 9, 10, whole, false)
 }
 
@@ -57,35 +96,103 @@ fn only_a_probe_settles_a_revoked_file() {
     let doubt = || cache.doubt(7, 1, data(1));
     assert_eq!(cache.record(cache.begin(), 7, look_up(1, 1), TTL), TTL);
     cache.revoke(7);
-    assert_eq!((doubt(), sent(), sent()), (true, Duration::ZERO, Duration::ZERO));
-    assert_eq!(ask(&cache, 1, false), NextStep::Done, "the kernel always had that version");
-    assert_eq!((doubt(), sent()), (true, Duration::ZERO), "the mode may have changed");
+    assert_eq!(
+        (doubt(), sent(), sent()),
+        (true, Duration::ZERO, Duration::ZERO)
+    );
+    assert_eq!(
+        ask(&cache, 1, false),
+        NextStep::Done,
+        "the kernel always had that version"
+    );
+    assert_eq!(
+        (doubt(), sent()),
+        (true, Duration::ZERO),
+        "the mode may have changed"
+    );
     // The file is revoked while the thread asks.
-    cache.record(cache.begin(), 7, Answer { how: ReplyKind::Probe, ..answer(9, 1) }, Duration::ZERO);
+    cache.record(
+        cache.begin(),
+        7,
+        Answer {
+            how: ReplyKind::Probe,
+            ..answer(9, 1)
+        },
+        Duration::ZERO,
+    );
     cache.revoke(7);
-    assert_eq!((cache.probed(7, 9, 10, true, false), sent()), (NextStep::Done, Duration::ZERO));
-    assert_eq!((ask(&cache, 1, true), doubt(), sent()), (NextStep::Done, false, TTL));
+    assert_eq!(
+        (cache.probed(7, 9, 10, true, false), sent()),
+        (NextStep::Done, Duration::ZERO)
+    );
+    assert_eq!(
+        (ask(&cache, 1, true), doubt(), sent()),
+        (NextStep::Done, false, TTL)
+    );
 }
 
 #[test]
 fn a_forced_reply_keeps_newer_attributes_doubtful() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
-    cache.record(cache.begin(), 7, Answer { how: ReplyKind::Forced, ..answer(3, 2) }, Duration::ZERO);
-    assert!(cache.is_behind(7, data(2)), "the kernel may not have applied the reply");
-    assert_eq!(ask(&cache, 2, true), NextStep::Done, "the version is unchanged");
+    cache.record(
+        cache.begin(),
+        7,
+        Answer {
+            how: ReplyKind::Forced,
+            ..answer(3, 2)
+        },
+        Duration::ZERO,
+    );
+    assert!(
+        cache.is_behind(7, data(2)),
+        "the kernel may not have applied the reply"
+    );
+    assert_eq!(
+        ask(&cache, 2, true),
+        NextStep::Done,
+        "the version is unchanged"
+    );
     assert!(!cache.doubt(7, 1, data(2)));
     // Another node writes.
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
     assert!(cache.is_behind(7, data(3)));
     cache.processed(7, 3);
     assert_eq!(ask(&cache, 3, true), NextStep::Done);
-    cache.record(cache.begin(), 7, Answer { how: ReplyKind::Forced, ..answer(3, 2) }, Duration::ZERO);
+    cache.record(
+        cache.begin(),
+        7,
+        Answer {
+            how: ReplyKind::Forced,
+            ..answer(3, 2)
+        },
+        Duration::ZERO,
+    );
     assert!(cache.doubt(7, 1, data(3)));
-    cache.record(cache.begin(), 7, Answer { how: ReplyKind::Probe, ..answer(9, 3) }, Duration::ZERO);
-    assert_eq!(cache.probed(7, 9, 10, true, true), NextStep::Done, "borne with");
+    cache.record(
+        cache.begin(),
+        7,
+        Answer {
+            how: ReplyKind::Probe,
+            ..answer(9, 3)
+        },
+        Duration::ZERO,
+    );
+    assert_eq!(
+        cache.probed(7, 9, 10, true, true),
+        NextStep::Done,
+        "borne with"
+    );
     // The version is the same, but the mode may have changed.
-    cache.record(cache.begin(), 7, Answer { how: ReplyKind::Forced, ..answer(3, 3) }, Duration::ZERO);
+    cache.record(
+        cache.begin(),
+        7,
+        Answer {
+            how: ReplyKind::Forced,
+            ..answer(3, 3)
+        },
+        Duration::ZERO,
+    );
     cache.revoke(7);
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
     cache.processed_by_ended(7, |thread| thread == 3);
@@ -104,16 +211,30 @@ async fn revoked_pages_are_purged_when_idle() {
     let asking = cache.ask();
     assert_eq!(now(first), Refresh::Later(BUSY));
     drop(asking);
-    assert_eq!(cache.refresh(7, first.revocation, || false), Refresh::Later(BUSY));
+    assert_eq!(
+        cache.refresh(7, first.revocation, || false),
+        Refresh::Later(BUSY)
+    );
     cache.record(cache.begin(), 7, answer(1, 2), TTL);
     let second = cache.revoke(7);
-    assert_eq!(now(first), Refresh::Needless, "the newer revocation handles the purge");
-    assert_eq!(now(second), Refresh::Later(ASKS_AGAIN), "a program just asked, and will ask again");
+    assert_eq!(
+        now(first),
+        Refresh::Needless,
+        "the newer revocation handles the purge"
+    );
+    assert_eq!(
+        now(second),
+        Refresh::Later(ASKS_AGAIN),
+        "a program just asked, and will ask again"
+    );
     tokio::time::advance(ASKS_AGAIN).await;
     // An access time that is set in between does not make the pages newer.
     let changed = cache.changed(7);
     assert!(changed.pages);
-    assert_eq!((now(second), now(changed)), (Refresh::Needless, Refresh::Now));
+    assert_eq!(
+        (now(second), now(changed)),
+        (Refresh::Needless, Refresh::Now)
+    );
     assert!(!cache.revoke(7).pages, "a purge is running");
 }
 
@@ -127,9 +248,16 @@ async fn old_mounts_still_purge_pages() {
         cache.record(cache.begin(), 7, answer(1, 1), TTL);
         cache.record_pages(7, 1, 1);
         let revocation = cache.revoke(7).revocation;
-        assert_eq!(cache.refresh(7, revocation, || true), Refresh::Later(ASKS_AGAIN));
+        assert_eq!(
+            cache.refresh(7, revocation, || true),
+            Refresh::Later(ASKS_AGAIN)
+        );
         tokio::time::advance(ASKS_AGAIN).await;
-        assert_eq!(cache.refresh(7, revocation, || false), Refresh::Later(BUSY), "only the busy mount delays the purge");
+        assert_eq!(
+            cache.refresh(7, revocation, || false),
+            Refresh::Later(BUSY),
+            "only the busy mount delays the purge"
+        );
     }
 }
 
@@ -151,7 +279,10 @@ fn a_read_waits_for_the_current_pages() {
     let doubtful = |thread, version| cache.doubt(7, thread, data(version));
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     cache.record_pages(7, 1, 1);
-    assert!(!doubtful(2, 1), "the kernel created the inode with that version");
+    assert!(
+        !doubtful(2, 1),
+        "the kernel created the inode with that version"
+    );
     assert!(doubtful(2, 2) && cache.is_behind(7, data(2)));
     // A thread got this version, and makes another request. The kernel may have dropped the reply.
     cache.record(cache.begin(), 7, answer(3, 2), TTL);
@@ -163,7 +294,10 @@ fn a_read_waits_for_the_current_pages() {
     cache.record_pages(7, 2, 4);
     cache.purged(7);
     assert!(!doubtful(2, 4) && !cache.is_behind(7, data(4)));
-    assert!(doubtful(2, 5), "pages that were read while the others were purged");
+    assert!(
+        doubtful(2, 5),
+        "pages that were read while the others were purged"
+    );
 }
 
 #[test]
@@ -171,11 +305,17 @@ fn only_a_probe_ends_doubt() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     assert!(cache.changed(7).attributes);
-    assert!(!cache.doubt(7, 1, data(1)), "the requested reply carries the new time");
+    assert!(
+        !cache.doubt(7, 1, data(1)),
+        "the requested reply carries the new time"
+    );
     cache.record_pages(7, 1, 1);
     assert!(cache.unsettle(7).pages);
     let sent = || cache.record(cache.begin(), 7, answer(1, 1), TTL);
-    assert_eq!((sent(), ask(&cache, 1, true), sent()), (Duration::ZERO, NextStep::Done, TTL));
+    assert_eq!(
+        (sent(), ask(&cache, 1, true), sent()),
+        (Duration::ZERO, NextStep::Done, TTL)
+    );
 }
 
 #[tokio::test]
@@ -183,20 +323,39 @@ async fn changes_wait_for_a_running_probe() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     let mut changing = cache.change(7, 2, None).0.expect("it is known");
-    assert!(!cache.doubt(7, 1, data(1)), "the change may follow this reply");
-    changing.reach(Reach { end: 20, zeros: false });
-    assert!(cache.doubt(7, 1, data(1)), "the change ended beyond the size that another node truncated to");
+    assert!(
+        !cache.doubt(7, 1, data(1)),
+        "the change may follow this reply"
+    );
+    changing.reach(Reach {
+        end: 20,
+        zeros: false,
+    });
+    assert!(
+        cache.doubt(7, 1, data(1)),
+        "the change ended beyond the size that another node truncated to"
+    );
     let held = cache.hold(7);
     let mut finish = Box::pin(changing.finish());
     assert!(poll(&mut finish).is_pending());
     assert!(cache.doubt(7, 1, data(1)));
     drop(held);
     finish.await;
-    assert!(cache.doubt(7, 1, data(1)), "it may not have processed the end of the change");
+    assert!(
+        cache.doubt(7, 1, data(1)),
+        "it may not have processed the end of the change"
+    );
     cache.processed(7, 2);
     assert!(!cache.doubt(7, 1, data(1)));
     // The same is true if the thread has exited.
-    cache.change(7, 2, None).0.expect("it is known").reach(Reach { end: 20, zeros: false });
+    cache
+        .change(7, 2, None)
+        .0
+        .expect("it is known")
+        .reach(Reach {
+            end: 20,
+            zeros: false,
+        });
     assert!(cache.doubt(7, 1, data(1)));
     cache.processed_by_ended(7, |thread| thread == 2);
     assert!(!cache.doubt(7, 1, data(1)));
@@ -218,7 +377,11 @@ fn a_read_waits_after_a_remote_truncation() {
     assert!(!doubtful());
     cache.revoke(7);
     let _second = append();
-    assert_eq!(ask(&cache, 1, true), NextStep::Retry, "the kernel has computed the end from an old size");
+    assert_eq!(
+        ask(&cache, 1, true),
+        NextStep::Retry,
+        "the kernel has computed the end from an old size"
+    );
 }
 
 #[test]
@@ -226,7 +389,10 @@ fn kernel_zeroing_can_hide_remote_writes() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(1, 1), TTL);
     let mut changing = cache.change(7, 2, None).0.expect("it is known");
-    changing.reach(Reach { end: 0, zeros: true });
+    changing.reach(Reach {
+        end: 0,
+        zeros: true,
+    });
     drop(changing);
     // Another node writes, and this node reads what it wrote.
     assert_eq!(ask(&cache, 3, true), NextStep::Retry);
@@ -252,7 +418,10 @@ fn forgotten_inodes_are_doubtful_again() {
     assert!(!cache.doubt(7, 1, data(1)), "that reply was not sent");
     cache.record(cache.begin(), 7, look_up(2, 1), TTL);
     cache.forget(7, 1);
-    assert!(cache.doubt(7, 1, data(1)), "the kernel may rebuild the inode from an older reply");
+    assert!(
+        cache.doubt(7, 1, data(1)),
+        "the kernel may rebuild the inode from an older reply"
+    );
 }
 
 #[test]
@@ -277,7 +446,10 @@ fn without_probes_one_reply_is_enough() {
     assert!(cache.doubt(7, 1, data(2)));
     cache.assume(7, 2);
     assert!(!cache.doubt(7, 1, data(2)));
-    assert!(!cache.doubt(7, 1, data(3)), "only this kernel's own change can have made that version");
+    assert!(
+        !cache.doubt(7, 1, data(3)),
+        "only this kernel's own change can have made that version"
+    );
     cache.revoke(7);
     assert!(cache.doubt(7, 1, data(4)));
 }
@@ -303,24 +475,49 @@ fn processed_replies_clear_pending_changes() {
     assert!(!cache.change(7, 3, None).1);
     cache.processed(7, 3);
     drop(changing);
-    assert!(cache.is_changing(7), "the thread may not have processed the reply");
+    assert!(
+        cache.is_changing(7),
+        "the thread may not have processed the reply"
+    );
     assert_eq!(ask(1), TTL);
     cache.processed(7, 2);
     assert!(!cache.is_changing(7));
-    assert!(cache.shard(7).lock().get(&7).is_some_and(|inode| inode.rest.is_none()));
+    assert!(
+        cache
+            .shard(7)
+            .lock()
+            .get(&7)
+            .is_some_and(|inode| inode.rest.is_none())
+    );
 }
 
 #[test]
 fn a_lookup_marks_its_directory() {
     let cache = KernelCache::new(Arc::default());
-    cache.record(cache.begin(), 1, Answer { version: None, ..look_up(0, 0) }, TTL);
+    cache.record(
+        cache.begin(),
+        1,
+        Answer {
+            version: None,
+            ..look_up(0, 0)
+        },
+        TTL,
+    );
     assert!(cache.look_in(2).is_none());
     let (one, other) = (cache.look_in(1), cache.look_in(1));
     drop(one);
     cache.processed(1, 5);
     assert!(cache.is_looked_in(1));
     drop(other);
-    cache.record(cache.begin(), 1, Answer { version: None, ..answer(5, 0) }, TTL);
+    cache.record(
+        cache.begin(),
+        1,
+        Answer {
+            version: None,
+            ..answer(5, 0)
+        },
+        TTL,
+    );
     assert!(!cache.is_looked_in(1));
 }
 
@@ -339,7 +536,10 @@ fn only_current_pages_are_kept() {
     assert!(cache.keeps_pages(7, 1, 1));
     cache.record_pages(7, 0, 1);
     assert!(cache.keeps_pages(7, 1, 1));
-    assert!(!cache.keeps_pages(7, 1, 2) && !cache.keeps_pages(7, 1, 2), "others may read them until they are dropped");
+    assert!(
+        !cache.keeps_pages(7, 1, 2) && !cache.keeps_pages(7, 1, 2),
+        "others may read them until they are dropped"
+    );
 }
 
 #[test]
@@ -347,7 +547,15 @@ fn a_new_generation_starts_fresh() {
     let cache = KernelCache::new(Arc::default());
     cache.record(cache.begin(), 7, look_up(0, 1), TTL);
     cache.record_pages(7, 0, 1);
-    cache.record(cache.begin(), 7, Answer { generation: 2, ..look_up(0, 9) }, TTL);
+    cache.record(
+        cache.begin(),
+        7,
+        Answer {
+            generation: 2,
+            ..look_up(0, 9)
+        },
+        TTL,
+    );
     assert!(!cache.is_behind(7, data(9)));
     cache.forget(7, 1);
     assert!(cache.contains(7));
@@ -358,13 +566,23 @@ fn a_new_generation_starts_fresh() {
 #[test]
 fn directory_changes_overtake_other_replies() {
     let cache = KernelCache::new(Arc::default());
-    let answer = |thread| Answer { version: None, ..look_up(thread, 0) };
+    let answer = |thread| Answer {
+        version: None,
+        ..look_up(thread, 0)
+    };
     let send = |thread| cache.record(cache.begin(), 7, answer(thread), TTL);
     assert!(!cache.overtake(7, 1), "the kernel does not know it");
     assert_eq!(send(1), TTL);
     let slow = cache.begin();
-    assert!(!cache.overtake(7, 1), "the thread has processed its own reply");
-    assert_eq!(cache.record(slow, 7, answer(3), TTL), Duration::ZERO, "it may be from before the change");
+    assert!(
+        !cache.overtake(7, 1),
+        "the thread has processed its own reply"
+    );
+    assert_eq!(
+        cache.record(slow, 7, answer(3), TTL),
+        Duration::ZERO,
+        "it may be from before the change"
+    );
     assert_eq!(send(2), TTL);
     cache.processed(7, 2);
     assert!(!cache.overtake(7, 1), "the thread has sent another request");
@@ -373,5 +591,8 @@ fn directory_changes_overtake_other_replies() {
     assert_eq!((send(2), send(1)), (TTL, TTL));
     assert!(cache.overtake(7, 1), "one of two");
     assert_eq!(send(2), TTL);
-    assert!(cache.revoke(7).attributes && !cache.overtake(7, 1), "the attributes were invalidated");
+    assert!(
+        cache.revoke(7).attributes && !cache.overtake(7, 1),
+        "the attributes were invalidated"
+    );
 }

@@ -21,21 +21,31 @@ impl<K, V> std::ops::Deref for Mirrored<K, V> {
 
 impl<K: Copy + Ord, V: Copy> Mirrored<K, V> {
     pub(crate) fn new(mount_state: &Arc<MountState>, fact: fn(K, V) -> Fact) -> Self {
-        Mirrored { map: BTreeMap::new(), fact, mount_state: mount_state.clone() }
+        Mirrored {
+            map: BTreeMap::new(),
+            fact,
+            mount_state: mount_state.clone(),
+        }
     }
 
     /// Notes the new fact first, so that a crash cannot lose the entry.
     pub(crate) fn insert(&mut self, key: K, value: V) {
         let fact = (self.fact)(key, value);
         self.mount_state.note(fact);
-        if let Some(before) = self.map.insert(key, value).map(|before| (self.fact)(key, before)).filter(|before| *before != fact)
+        if let Some(before) = self
+            .map
+            .insert(key, value)
+            .map(|before| (self.fact)(key, before))
+            .filter(|before| *before != fact)
         {
             self.mount_state.erase(before);
         }
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        self.map.remove(key).inspect(|value| self.mount_state.erase((self.fact)(*key, *value)))
+        self.map
+            .remove(key)
+            .inspect(|value| self.mount_state.erase((self.fact)(*key, *value)))
     }
 
     pub(crate) fn retain(&mut self, stays: impl Fn(K, V) -> bool) {

@@ -1,4 +1,5 @@
-//! Reads ahead of the sequential readers of snapshots. The disk's own read-ahead needs tokens, which a snapshot does not take.
+//! Reads ahead of the sequential readers of snapshots. The disk's own read-ahead needs tokens,
+//! which a snapshot does not take.
 //!
 //! Invariant: a mount keeps at most `PIECES_MAX` pieces, and none for long.
 
@@ -35,23 +36,40 @@ pub(crate) struct Ahead {
 }
 
 async fn fetch(site: &Site, offset: u64, length: u64) -> Result<Bytes> {
-    Ok(site.view.read_unnoticed(site.ino, offset, length as u32).await?.contiguous())
+    Ok(site
+        .view
+        .read_unnoticed(site.ino, offset, length as u32)
+        .await?
+        .contiguous())
 }
 
 impl Ahead {
     /// Reads up to `length` bytes of a file, in parts.
-    pub(super) async fn read(self: &Arc<Self>, site: &Site, offset: u64, length: u32) -> Result<Vec<Bytes>> {
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        site: &Site,
+        offset: u64,
+        length: u32,
+    ) -> Result<Vec<Bytes>> {
         let size = site.view.attributes(site.ino).await?.size;
         let end = offset.saturating_add(length.into()).min(size);
-        if let Some((from, to)) = self.streams.advance(node_in(site.slot, site.ino).0, offset.min(end), end, size) {
-            (from.div_ceil(PIECE_BYTES)..to.div_ceil(PIECE_BYTES)).for_each(|index| self.begin(site, index, size));
+        if let Some((from, to)) =
+            self.streams
+                .advance(node_in(site.slot, site.ino).0, offset.min(end), end, size)
+        {
+            (from.div_ceil(PIECE_BYTES)..to.div_ceil(PIECE_BYTES))
+                .for_each(|index| self.begin(site, index, size));
         }
         let (mut parts, mut at) = (Vec::new(), offset);
         while at < end {
             let (index, within) = (at / PIECE_BYTES, at % PIECE_BYTES);
             let length = (end - at).min(PIECE_BYTES - within);
             let piece = match self.take((site.number, site.ino, index), length) {
-                Some(data) => data.get_or_try_init(|| fetch(site, at - within, PIECE_BYTES)).await.ok().cloned(),
+                Some(data) => data
+                    .get_or_try_init(|| fetch(site, at - within, PIECE_BYTES))
+                    .await
+                    .ok()
+                    .cloned(),
                 None => None,
             };
             parts.push(match piece {
@@ -66,18 +84,32 @@ impl Ahead {
 
     /// Starts to fetch a piece of a file of this size, if there is space.
     fn begin(self: &Arc<Self>, site: &Site, index: u64, size: u64) {
-        let (key, offset, mut pieces) = ((site.number, site.ino, index), index * PIECE_BYTES, self.pieces.lock());
+        let (key, offset, mut pieces) = (
+            (site.number, site.ino, index),
+            index * PIECE_BYTES,
+            self.pieces.lock(),
+        );
         if pieces.len() >= PIECES_MAX || pieces.contains_key(&key) {
             return;
         }
         let (this, site, data) = (self.clone(), site.clone(), Arc::new(OnceCell::new()));
-        pieces.insert(key, Piece { data: data.clone(), unread: (size - offset).min(PIECE_BYTES) });
+        pieces.insert(
+            key,
+            Piece {
+                data: data.clone(),
+                unread: (size - offset).min(PIECE_BYTES),
+            },
+        );
         tokio::spawn(async move {
-            let _ = data.get_or_try_init(|| fetch(&site, offset, PIECE_BYTES)).await;
+            let _ = data
+                .get_or_try_init(|| fetch(&site, offset, PIECE_BYTES))
+                .await;
             let own = Arc::downgrade(&data);
             drop((data, site));
             tokio::time::sleep(KEPT).await;
-            this.pieces.lock().retain(|_, piece| Arc::as_ptr(&piece.data) != own.as_ptr());
+            this.pieces
+                .lock()
+                .retain(|_, piece| Arc::as_ptr(&piece.data) != own.as_ptr());
         });
     }
 
@@ -86,6 +118,10 @@ impl Ahead {
         let mut pieces = self.pieces.lock();
         let piece = pieces.get_mut(&key)?;
         piece.unread = piece.unread.saturating_sub(length);
-        if piece.unread > 0 { Some(piece.data.clone()) } else { pieces.remove(&key).map(|piece| piece.data) }
+        if piece.unread > 0 {
+            Some(piece.data.clone())
+        } else {
+            pieces.remove(&key).map(|piece| piece.data)
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Translates between the kernel's inodes and those of snapshots.
 //!
-//! Below `.snapshots`, the top byte of a number is the snapshot's slot. A later snapshot can get the same slot, so an inode's
-//! generation is the snapshot's number. A mount of one snapshot uses the true inode numbers.
+//! Below `.snapshots`, the top byte of a number is the snapshot's slot. A later snapshot can get
+//! the same slot, so an inode's generation is the snapshot's number. A mount of one snapshot uses
+//! the true inode numbers.
 //!
 //! Invariant: a request reads the snapshot from which the kernel has got its inode, or fails.
 
@@ -26,7 +27,10 @@ pub(super) const fn node_in(slot: u8, ino: Ino) -> INodeNo {
 
 /// The inverse of `node_in`. The live file system has the slot 0.
 fn split(node: INodeNo) -> (u8, Ino) {
-    ((node.0 >> INO_BITS) as u8, Ino(node.0 & ((1 << INO_BITS) - 1)))
+    (
+        (node.0 >> INO_BITS) as u8,
+        Ino(node.0 & ((1 << INO_BITS) - 1)),
+    )
 }
 
 /// An inode in a snapshot.
@@ -47,7 +51,9 @@ impl Site {
     pub(super) async fn grants_privileges(&self) -> Result<bool> {
         let mode = self.view.attributes(self.ino).await?.mode;
         match self.view.get_xattr(self.ino, b"security.capability").await {
-            Err(FsError::NoData) => Ok(mode & S_ISUID != 0 || mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP),
+            Err(FsError::NoData) => {
+                Ok(mode & S_ISUID != 0 || mode & (S_ISGID | S_IXGRP) == S_ISGID | S_IXGRP)
+            }
             found => found.map(|_| true),
         }
     }
@@ -64,47 +70,103 @@ pub(crate) struct Shown {
 impl Context {
     /// Whether an inode is `.snapshots`, or belongs to a snapshot.
     pub(crate) fn is_past(&self, node: INodeNo) -> bool {
-        if self.pinned.is_some() { self.identity.hidden(node).is_none() } else { split(node).0 != 0 }
+        if self.pinned.is_some() {
+            self.identity.hidden(node).is_none()
+        } else {
+            split(node).0 != 0
+        }
     }
 
-    fn snapshot_of<'a>(&self, all: &'a Snapshots, node: INodeNo, handle: Option<FileHandle>) -> Option<&'a Snapshot> {
-        let known =
-            || handle.map(|handle| handle.0).or_else(|| self.cache.generation(node.0)).map(|number| SnapshotPoint(number as u32));
+    fn snapshot_of<'a>(
+        &self,
+        all: &'a Snapshots,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+    ) -> Option<&'a Snapshot> {
+        let known = || {
+            handle
+                .map(|handle| handle.0)
+                .or_else(|| self.cache.generation(node.0))
+                .map(|number| SnapshotPoint(number as u32))
+        };
         match self.pinned.or_else(known) {
             Some(number) => all.first_in(number..=number),
             // The number comes from a file handle. The kernel compares the generations itself.
-            None => all.with_slots().find(|snapshot| snapshot.slot == split(node).0),
+            None => all
+                .with_slots()
+                .find(|snapshot| snapshot.slot == split(node).0),
         }
     }
 
     pub(super) fn root_of(&self, snapshot: &Snapshot) -> Site {
-        Site { view: self.fs.as_of(snapshot), number: snapshot.number, slot: snapshot.slot, ino: self.fs.root() }
+        Site {
+            view: self.fs.as_of(snapshot),
+            number: snapshot.number,
+            slot: snapshot.slot,
+            ino: self.fs.root(),
+        }
     }
 
     /// The inode that a request means. Fails with `Stale` if its snapshot is gone.
     pub(super) fn site(&self, node: INodeNo, handle: Option<FileHandle>) -> Result<Site> {
-        let root = self.root_of(self.snapshot_of(&self.fs.disk().snapshots(), node, handle).ok_or(FsError::Stale)?);
-        Ok(if self.identity.is_root(node) { root } else { Site { ino: split(node).1, ..root } })
+        let root = self.root_of(
+            self.snapshot_of(&self.fs.disk().snapshots(), node, handle)
+                .ok_or(FsError::Stale)?,
+        );
+        Ok(if self.identity.is_root(node) {
+            root
+        } else {
+            Site {
+                ino: split(node).1,
+                ..root
+            }
+        })
     }
 
-    /// A deletion frees blocks under a running read, which then looks like damage. The errors of live inodes stay as they are.
-    pub(super) fn past_error(&self, node: INodeNo, handle: Option<FileHandle>, error: &FsError) -> FsError {
-        let is_deleted = self.is_past(node) && self.snapshot_of(&self.fs.disk().snapshots(), node, handle).is_none();
-        if is_deleted { FsError::Stale } else { error.clone() }
+    /// A deletion frees blocks under a running read, which then looks like damage. The errors of
+    /// live inodes stay as they are.
+    pub(super) fn past_error(
+        &self,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+        error: &FsError,
+    ) -> FsError {
+        let is_deleted = self.is_past(node)
+            && self
+                .snapshot_of(&self.fs.disk().snapshots(), node, handle)
+                .is_none();
+        if is_deleted {
+            FsError::Stale
+        } else {
+            error.clone()
+        }
     }
 
-    pub(crate) fn past_errno(&self, node: INodeNo, handle: Option<FileHandle>, error: &FsError) -> Errno {
+    pub(crate) fn past_errno(
+        &self,
+        node: INodeNo,
+        handle: Option<FileHandle>,
+        error: &FsError,
+    ) -> Errno {
         errno(&self.past_error(node, handle, error))
     }
 
     /// The number that programs see for an inode in a site's snapshot.
     pub(super) fn past_number(&self, site: &Site, ino: Ino) -> INodeNo {
-        if self.pinned.is_some() { self.identity.shown(ino) } else { node_in(site.slot, ino) }
+        if self.pinned.is_some() {
+            self.identity.shown(ino)
+        } else {
+            node_in(site.slot, ino)
+        }
     }
 
     pub(super) fn past_attributes(&self, site: &Site, found: &Attributes) -> FileAttr {
-        let shown = FileAttr { ino: self.past_number(site, found.ino), ..self.identity.attributes(found) };
-        // An administrator must be able to take a device away. The kernel opens it without a request, so only its mode can refuse.
+        let shown = FileAttr {
+            ino: self.past_number(site, found.ino),
+            ..self.identity.attributes(found)
+        };
+        // An administrator must be able to take a device away. The kernel opens it without a
+        // request, so only its mode can refuse.
         let is_device = matches!(shown.kind, FileType::CharDevice | FileType::BlockDevice);
         if is_device && self.pinned.is_none() && self.opens_devices.load(Ordering::Relaxed) {
             FileAttr { perm: 0, ..shown }
@@ -117,22 +179,49 @@ impl Context {
         let (attributes, lifetime) = (self.past_attributes(site, found), self.lease());
         if self.pinned.is_some() && found.ino == self.fs.root() {
             let (attributes, lifetime) = self.identity.entry(attributes, found.ino, lifetime);
-            return Shown { attributes, lifetime, generation: Generation(0) };
+            return Shown {
+                attributes,
+                lifetime,
+                generation: Generation(0),
+            };
         }
-        Shown { attributes, lifetime, generation: Generation(site.number.0.into()) }
+        Shown {
+            attributes,
+            lifetime,
+            generation: Generation(site.number.0.into()),
+        }
     }
 
-    /// Only the number and the type of a listed inode. The kernel asks for the rest before it uses the inode.
-    pub(super) fn stand_in(&self, snapshot: SnapshotPoint, number: INodeNo, kind: FileKind) -> Shown {
-        let attributes = FileAttr { ino: number, ..self.identity.unknown(self.fs.root(), kind) };
-        Shown { attributes, lifetime: Duration::ZERO, generation: Generation(snapshot.0.into()) }
+    /// Only the number and the type of a listed inode. The kernel asks for the rest before it uses
+    /// the inode.
+    pub(super) fn stand_in(
+        &self,
+        snapshot: SnapshotPoint,
+        number: INodeNo,
+        kind: FileKind,
+    ) -> Shown {
+        let attributes = FileAttr {
+            ino: number,
+            ..self.identity.unknown(self.fs.root(), kind)
+        };
+        Shown {
+            attributes,
+            lifetime: Duration::ZERO,
+            generation: Generation(snapshot.0.into()),
+        }
     }
 
-    /// Remembers an inode's generation until the kernel forgets the inode. The mount state passes it to the next daemon.
+    /// Remembers an inode's generation until the kernel forgets the inode. The mount state passes
+    /// it to the next daemon.
     pub(super) fn count_lookup(&self, start: Moment, shown: &Shown) {
         if self.pinned.is_none() {
-            let answer = Answer { generation: shown.generation.0, looked_up: true, ..Answer::default() };
-            self.cache.record(start, shown.attributes.ino.0, answer, Duration::ZERO);
+            let answer = Answer {
+                generation: shown.generation.0,
+                looked_up: true,
+                ..Answer::default()
+            };
+            self.cache
+                .record(start, shown.attributes.ino.0, answer, Duration::ZERO);
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use super::{Disk, Faulted, Got, RUN_BLOCKS_MAX};
 use crate::api::BlockDevice;
-use crate::format::{Addr, Digest, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, tag_bytes_of};
+use crate::format::{
+    Addr, Digest, TAG_BYTES, TagEntry, digest, first_in_tag_block, tag_block_of, tag_bytes_of,
+};
 use crate::message::Damage;
 use crate::replica::{DiskCore, Lookup};
 use crate::shell::open::read_scattered;
@@ -18,12 +20,14 @@ use std::sync::Arc;
 const READ_PARALLEL: usize = 8;
 /// A request for this many blocks belongs to a stream, if they are neighbours.
 pub(super) const STREAM_BLOCKS: usize = 32;
-/// The tag blocks that a stream reads at its start, and those that it reads later: the tags of 16 MiB and of 64 MiB.
+/// The tag blocks that a stream reads at its start, and those that it reads later: the tags of 16
+/// MiB and of 64 MiB.
 const TAGS_AHEAD: (u32, u32) = (64, 256);
 
 impl Disk {
-    /// Reads one block. If the read fails, tests whether only this sector is bad or the whole disk has dropped out, and
-    /// reads again. A disk that fails the test is faulted, so the caller must check for that.
+    /// Reads one block. If the read fails, tests whether only this sector is bad or the whole disk
+    /// has dropped out, and reads again. A disk that fails the test is faulted, so the caller must
+    /// check for that.
     async fn read_one(&self, at: u64) -> io::Result<Bytes> {
         if let Ok(data) = self.device.read(at, 1).await {
             return Ok(data);
@@ -49,18 +53,35 @@ impl Disk {
         tried.await.unwrap_or_else(|e| Err(io::Error::other(e)))
     }
 
-    /// Like `load_tags`. A hard disk seeks for each read of tags, so a stream reads those of its next blocks as well.
+    /// Like `load_tags`. A hard disk seeks for each read of tags, so a stream reads those of its
+    /// next blocks as well.
     pub(super) async fn load_tags_for(&self, is_stream: bool, mut blocks: BTreeSet<u32>) {
         if is_stream
-            && let Some(first) = blocks.iter().copied().find(|block| blocks.contains(&(block + 1))).or(blocks.first().copied())
+            && let Some(first) = blocks
+                .iter()
+                .copied()
+                .find(|block| blocks.contains(&(block + 1)))
+                .or(blocks.first().copied())
         {
             // The next requests of the stream wait here for the same tags.
             let _one = self.reading_ahead.lock().await;
             if let Some(ahead) = self.with(|core| tags_ahead(core, first)) {
                 let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
                 // Only a block that some request needs may count as damaged.
-                if let Ok(tags) = self.device.read(start + u64::from(ahead.start), ahead.len()).await {
-                    self.install(ahead.zip(tags.chunks(BLOCK_SIZE).map(|block| Ok(tags.slice_ref(block)))).collect(), generation);
+                if let Ok(tags) = self
+                    .device
+                    .read(start + u64::from(ahead.start), ahead.len())
+                    .await
+                {
+                    self.install(
+                        ahead
+                            .zip(
+                                tags.chunks(BLOCK_SIZE)
+                                    .map(|block| Ok(tags.slice_ref(block))),
+                            )
+                            .collect(),
+                        generation,
+                    );
                 }
             }
             self.with(|core| blocks.retain(|block| !core.has_tags(*block)));
@@ -72,7 +93,10 @@ impl Disk {
     async fn load_tags(&self, blocks: BTreeSet<u32>) {
         let (start, generation) = self.with(|c| (c.geometry.tags_start, c.generation()));
         let list: Vec<u32> = blocks.into_iter().collect();
-        let read = read_scattered(&*self.device, start, &list, |at| Box::pin(self.read_one(at))).await;
+        let read = read_scattered(&*self.device, start, &list, |at| {
+            Box::pin(self.read_one(at))
+        })
+        .await;
         if !self.is_faulted() {
             self.install(read, generation);
         }
@@ -86,7 +110,8 @@ impl Disk {
                     && !core.has_tags(block)
                     && core.generation() == generation
                 {
-                    // Sweeps skip regions that the bitmap calls empty, so they would not find this error.
+                    // Sweeps skip regions that the bitmap calls empty, so they would not find this
+                    // error.
                     core.mend_bitmap(first_in_tag_block(block), tags);
                 }
                 core.install_tags(block, read, generation);
@@ -116,16 +141,20 @@ impl Disk {
                             missing.insert(block);
                         }
                         Lookup::Damaged(damage) => got[i] = Some(Got::Damaged(damage)),
-                        Lookup::Entry(entry, Some(data)) => got[i] = Some(Got::Block(entry, Some(data))),
-                        Lookup::Entry(entry, None) if entry.has_data => home.push((i, *addr, entry)),
+                        Lookup::Entry(entry, Some(data)) => {
+                            got[i] = Some(Got::Block(entry, Some(data)))
+                        }
+                        Lookup::Entry(entry, None) if entry.has_data => {
+                            home.push((i, *addr, entry))
+                        }
                         Lookup::Entry(entry, None) => got[i] = Some(Got::Block(entry, None)),
                     }
                 }
                 (core.geometry.data_start, core.changes())
             };
             if !missing.is_empty() {
-                let is_stream =
-                    addrs.len() >= STREAM_BLOCKS && addrs[addrs.len() - 1].abs_diff(addrs[0]) < 2 * addrs.len() as u64;
+                let is_stream = addrs.len() >= STREAM_BLOCKS
+                    && addrs[addrs.len() - 1].abs_diff(addrs[0]) < 2 * addrs.len() as u64;
                 self.load_tags_for(is_stream, missing).await;
                 continue;
             }
@@ -138,9 +167,12 @@ impl Disk {
             }
             let mut core = self.core.lock();
             for ((i, addr, entry), data) in home.into_iter().zip(contents) {
-                // If the block was overwritten in the meantime, the data may mix both versions. The loop then reads it again.
+                // If the block was overwritten in the meantime, the data may mix both versions. The
+                // loop then reads it again.
                 if core.changes() == changes || core.lookup(addr) == Lookup::Entry(entry, None) {
-                    got[i] = Some(data.map_or(Got::Damaged(Damage::of(&entry)), |d| Got::Block(entry, Some(d))));
+                    got[i] = Some(data.map_or(Got::Damaged(Damage::of(&entry)), |d| {
+                        Got::Block(entry, Some(d))
+                    }));
                 }
             }
             if got.iter().all(Option::is_some) {
@@ -151,14 +183,20 @@ impl Disk {
         Ok(got.into_iter().flatten().collect())
     }
 
-    /// Returns those of the blocks whose tags do not name the given owners, each with whether its tag is intact. The tags stay in
-    /// memory for the write that follows.
-    pub(crate) async fn not_owned(&self, mut blocks: Vec<(Addr, u64)>) -> Result<Vec<(Addr, bool)>, Faulted> {
+    /// Returns those of the blocks whose tags do not name the given owners, each with whether its
+    /// tag is intact. The tags stay in memory for the write that follows.
+    pub(crate) async fn not_owned(
+        &self,
+        mut blocks: Vec<(Addr, u64)>,
+    ) -> Result<Vec<(Addr, bool)>, Faulted> {
         let mut others = Vec::new();
         while !self.is_faulted() {
             self.with(|core| {
                 blocks.retain(|(addr, owner)| {
-                    let Some(tag) = core.tag_block(tag_block_of(*addr)).map(|tags| &tags[tag_bytes_of(*addr)]) else {
+                    let Some(tag) = core
+                        .tag_block(tag_block_of(*addr))
+                        .map(|tags| &tags[tag_bytes_of(*addr)])
+                    else {
                         return true;
                     };
                     if !TagEntry::names(tag, *owner) {
@@ -171,28 +209,39 @@ impl Disk {
                 self.with(DiskCore::evict_tags);
                 return Ok(others);
             }
-            self.load_tags(blocks.iter().map(|(addr, _)| tag_block_of(*addr)).collect()).await;
+            self.load_tags(blocks.iter().map(|(addr, _)| tag_block_of(*addr)).collect())
+                .await;
         }
         Err(Faulted)
     }
 
-    /// Returns a digest of the data at a block's home, whatever its tag says. The outer `None` means that the
-    /// home cannot be read, the inner one that the block is free.
+    /// Returns a digest of the data at a block's home, whatever its tag says. The outer `None`
+    /// means that the home cannot be read, the inner one that the block is free.
     pub(crate) async fn contents(&self, addr: Addr) -> Result<Option<Option<Digest>>, Faulted> {
         let (start, allocated) = self.with(|c| (c.geometry.data_start, c.is_allocated(addr)));
         if !allocated {
             return Ok(Some(None));
         }
         let data = self.read_one(start + addr).await;
-        if self.is_faulted() { Err(Faulted) } else { Ok(data.ok().map(|data| Some(digest(&data)))) }
+        if self.is_faulted() {
+            Err(Faulted)
+        } else {
+            Ok(data.ok().map(|data| Some(digest(&data))))
+        }
     }
 
     /// Reads contents from their homes. `None` stands for blocks that the device cannot read.
-    async fn read_home(&self, start: u64, blocks: &[(usize, Addr, TagEntry)]) -> Vec<Option<Bytes>> {
+    async fn read_home(
+        &self,
+        start: u64,
+        blocks: &[(usize, Addr, TagEntry)],
+    ) -> Vec<Option<Bytes>> {
         let mut runs: Vec<(Addr, usize)> = Vec::new();
         for (_, addr, _) in blocks {
             match runs.last_mut() {
-                Some((first, len)) if *first + *len as u64 == *addr && *len < RUN_BLOCKS_MAX => *len += 1,
+                Some((first, len)) if *first + *len as u64 == *addr && *len < RUN_BLOCKS_MAX => {
+                    *len += 1
+                }
                 _ => runs.push((*addr, 1)),
             }
         }
@@ -202,11 +251,12 @@ impl Disk {
                 Box::pin(async move {
                     let at = start + first;
                     match self.device.read(at, len).await {
-                        Ok(all) if all.len() == len * BLOCK_SIZE => {
-                            (0..len).map(|i| Some(all.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE))).collect()
-                        }
+                        Ok(all) if all.len() == len * BLOCK_SIZE => (0..len)
+                            .map(|i| Some(all.slice(i * BLOCK_SIZE..(i + 1) * BLOCK_SIZE)))
+                            .collect(),
                         _ => {
-                            // Read the blocks one by one, so that a bad sector does not hide its neighbours.
+                            // Read the blocks one by one, so that a bad sector does not hide its
+                            // neighbours.
                             let mut each = Vec::with_capacity(len);
                             for i in 0..len as u64 {
                                 let one = self.read_one(at + i).await.ok();
@@ -218,11 +268,20 @@ impl Disk {
                 })
             })
             .collect();
-        parallel(READ_PARALLEL, reads).await.into_iter().flatten().collect()
+        parallel(READ_PARALLEL, reads)
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
-    /// Returns the tag entries of consecutive data blocks; `None` for damaged ones. Bypasses the cache.
-    pub(crate) async fn tags(&self, first: Addr, count: u32) -> Result<Vec<Option<TagEntry>>, Faulted> {
+    /// Returns the tag entries of consecutive data blocks; `None` for damaged ones. Bypasses the
+    /// cache.
+    pub(crate) async fn tags(
+        &self,
+        first: Addr,
+        count: u32,
+    ) -> Result<Vec<Option<TagEntry>>, Faulted> {
         let mut out = Vec::with_capacity(count as usize);
         let mut at = first;
         let end = first.saturating_add(count.into());
@@ -233,14 +292,19 @@ impl Disk {
             let core = self.core.lock();
             while at < end && tag_block_of(at) < block + blocks {
                 let offset = (at - first_in_tag_block(block)) as usize * TAG_BYTES;
-                out.push(bytes.get(offset..offset + TAG_BYTES).and_then(|b| core.entry_from(b, at)));
+                out.push(
+                    bytes
+                        .get(offset..offset + TAG_BYTES)
+                        .and_then(|b| core.entry_from(b, at)),
+                );
                 at += 1;
             }
         }
         Ok(out)
     }
 
-    /// Returns the current contents of tag blocks: from memory if they are there, otherwise from the disk.
+    /// Returns the current contents of tag blocks: from memory if they are there, otherwise from
+    /// the disk.
     async fn tag_run(&self, block: u32, blocks: u32) -> Result<Vec<u8>, Faulted> {
         loop {
             if self.is_faulted() {
@@ -251,18 +315,28 @@ impl Disk {
             let mut bytes = if all_here {
                 vec![0; blocks as usize * BLOCK_SIZE]
             } else {
-                match self.device.read(start + u64::from(block), blocks as usize).await {
+                match self
+                    .device
+                    .read(start + u64::from(block), blocks as usize)
+                    .await
+                {
                     Ok(bytes) => bytes.to_vec(),
                     // Load the blocks one by one. Those that cannot be read count as damaged.
                     Err(_) => {
-                        let missing = self.with(|c| (block..block + blocks).filter(|b| !c.has_tags(*b)).collect());
+                        let missing = self.with(|c| {
+                            (block..block + blocks)
+                                .filter(|b| !c.has_tags(*b))
+                                .collect()
+                        });
                         self.load_tags(missing).await;
                         continue;
                     }
                 }
             };
             let mut core = self.core.lock();
-            if core.generation() != generation || (all_here && !(block..block + blocks).all(|b| core.has_tags(b))) {
+            if core.generation() != generation
+                || (all_here && !(block..block + blocks).all(|b| core.has_tags(b)))
+            {
                 continue;
             }
             for (b, to) in (block..block + blocks).zip(bytes.chunks_exact_mut(BLOCK_SIZE)) {
@@ -276,12 +350,22 @@ impl Disk {
     }
 }
 
-/// The tag blocks to read if a stream lacks this one. `None` if it no longer does, or if the cache is too small. Also `None` if the
-/// block before it is missing, because a random read looks like the start of a stream.
+/// The tag blocks to read if a stream lacks this one. `None` if it no longer does, or if the cache
+/// is too small. Also `None` if the block before it is missing, because a random read looks like
+/// the start of a stream.
 fn tags_ahead(core: &DiskCore, first: u32) -> Option<Range<u32>> {
-    let continues = first.checked_sub(TAGS_AHEAD.0).is_some_and(|before| (before..first).all(|block| core.has_tags(block)));
-    let end = first + if continues { TAGS_AHEAD.1 } else { TAGS_AHEAD.0 };
-    let follows = first.checked_sub(1).is_none_or(|before| core.has_tags(before));
+    let continues = first
+        .checked_sub(TAGS_AHEAD.0)
+        .is_some_and(|before| (before..first).all(|block| core.has_tags(block)));
+    let end = first
+        + if continues {
+            TAGS_AHEAD.1
+        } else {
+            TAGS_AHEAD.0
+        };
+    let follows = first
+        .checked_sub(1)
+        .is_none_or(|before| core.has_tags(before));
     let is_due = follows && !core.has_tags(first) && core.tags_max() >= 8 * TAGS_AHEAD.1 as usize;
     is_due.then(|| first..u64::from(end).min(core.geometry.tags_blocks) as u32)
 }

@@ -1,12 +1,14 @@
 //! One node's record of the losses in its cluster.
 //!
-//! A node lists its own losses with their files. Of every node it keeps a *mark*: the last loss, and the time up to which an
-//! administrator has acknowledged the losses. Nodes exchange only marks. A node can lose data while it has no majority, so the
-//! replicated configuration cannot hold them.
+//! A node lists its own losses with their files. Of every node it keeps a *mark*: the last loss,
+//! and the time up to which an administrator has acknowledged the losses. Nodes exchange only
+//! marks. A node can lose data while it has no majority, so the replicated configuration cannot
+//! hold them.
 //!
 //! Invariants:
 //! - Marks only grow, so nodes agree whatever the order of their exchanges.
-//! - An acknowledgement covers only the losses that its node knew, and the earlier ones of the same nodes.
+//! - An acknowledgement covers only the losses that its node knew, and the earlier ones of the same
+//!   nodes.
 //! - The bounds drop details, but never the alarm.
 
 use super::Loss;
@@ -49,7 +51,10 @@ impl Marks {
 
     /// The last loss of each node, unless it is acknowledged.
     pub fn open(&self) -> impl Iterator<Item = (NodeId, &Loss)> {
-        self.0.iter().filter(|(_, mark)| mark.is_open()).map(|(node, mark)| (*node, &mark.last))
+        self.0
+            .iter()
+            .filter(|(_, mark)| mark.is_open())
+            .map(|(node, mark)| (*node, &mark.last))
     }
 }
 
@@ -83,23 +88,39 @@ impl Record {
 
     /// Those of them whose paths the node has yet to find.
     pub fn unnamed(&self) -> impl Iterator<Item = &Loss> {
-        self.own.iter().filter(|entry| !entry.is_named).map(|entry| &entry.loss)
+        self.own
+            .iter()
+            .filter(|entry| !entry.is_named)
+            .map(|entry| &entry.loss)
     }
 
-    /// Adds a loss of this node, and returns it as recorded. Several processes can find the same loss, and then give it the same
-    /// key. Returns `None` if the record has had that key.
-    pub fn add(&mut self, me: NodeId, name: &str, mut loss: Loss, key: Option<String>) -> Option<Loss> {
+    /// Adds a loss of this node, and returns it as recorded. Several processes can find the same
+    /// loss, and then give it the same key. Returns `None` if the record has had that key.
+    pub fn add(
+        &mut self,
+        me: NodeId,
+        name: &str,
+        mut loss: Loss,
+        key: Option<String>,
+    ) -> Option<Loss> {
         if key.as_ref().is_some_and(|key| self.keys.contains(key)) {
             return None;
         }
         self.keys.extend(key);
-        self.keys.drain(..self.keys.len().saturating_sub(LOSSES_MAX));
+        self.keys
+            .drain(..self.keys.len().saturating_sub(LOSSES_MAX));
         let mark = self.marks.0.entry(me).or_default();
         // A clock that has gone back must not make the loss look acknowledged.
         loss.time_ms = loss.time_ms.max(mark.last.time_ms.saturating_add(1));
         loss.node = name.into();
-        mark.last = Loss { files: Vec::new(), ..loss.clone() };
-        self.own.push_back(Entry { loss: loss.clone(), is_named: loss.files.is_empty() });
+        mark.last = Loss {
+            files: Vec::new(),
+            ..loss.clone()
+        };
+        self.own.push_back(Entry {
+            loss: loss.clone(),
+            is_named: loss.files.is_empty(),
+        });
         self.own.drain(..self.own.len().saturating_sub(LOSSES_MAX));
         let mut free_space = FILES_MAX;
         for Entry { loss, .. } in self.own.iter_mut().rev() {
@@ -111,7 +132,13 @@ impl Record {
 
     /// Gives the files of a loss their paths, in their order.
     pub fn name(&mut self, time_ms: u64, paths: Vec<Option<String>>) {
-        let Some(entry) = self.own.iter_mut().find(|entry| entry.loss.time_ms == time_ms) else { return };
+        let Some(entry) = self
+            .own
+            .iter_mut()
+            .find(|entry| entry.loss.time_ms == time_ms)
+        else {
+            return;
+        };
         entry.is_named = true;
         for (file, path) in entry.loss.files.iter_mut().zip(paths) {
             file.path = path.map(shorten);
@@ -128,17 +155,26 @@ impl Record {
             }
         }
         while self.marks.0.len() > MARKS_MAX {
-            let least = self.marks.0.iter().min_by_key(|(_, mark)| (mark.is_open(), mark.last.time_ms)).map(|(node, _)| *node);
+            let least = self
+                .marks
+                .0
+                .iter()
+                .min_by_key(|(_, mark)| (mark.is_open(), mark.last.time_ms))
+                .map(|(node, _)| *node);
             self.marks.0.retain(|node, _| Some(*node) != least);
         }
         let acknowledged_ms = self.marks.0.get(&me).map_or(0, |mark| mark.acknowledged_ms);
-        self.own.retain(|entry| entry.loss.time_ms > acknowledged_ms);
+        self.own
+            .retain(|entry| entry.loss.time_ms > acknowledged_ms);
     }
 
     /// Acknowledges all losses that this node knows. Returns the last one of each node.
     pub fn acknowledge(&mut self) -> Vec<Loss> {
         let open = self.marks.open().map(|(_, loss)| loss.clone()).collect();
-        self.marks.0.values_mut().for_each(|mark| mark.acknowledged_ms = mark.acknowledged_ms.max(mark.last.time_ms));
+        self.marks
+            .0
+            .values_mut()
+            .for_each(|mark| mark.acknowledged_ms = mark.acknowledged_ms.max(mark.last.time_ms));
         self.own.clear();
         open
     }
@@ -161,12 +197,33 @@ mod tests {
     const B: NodeId = NodeId(2);
 
     fn loss(time_ms: u64, files: usize) -> Loss {
-        let holders = vec![LockHolder { pid: u32::MAX, command: Some("\\xff".repeat(15)) }; super::super::HOLDERS_MAX];
-        Loss::of(time_ms, Cause::Crash, "data", vec![LostFile { holders, ..LostFile::default() }; files])
+        let holders = vec![
+            LockHolder {
+                pid: u32::MAX,
+                command: Some("\\xff".repeat(15))
+            };
+            super::super::HOLDERS_MAX
+        ];
+        Loss::of(
+            time_ms,
+            Cause::Crash,
+            "data",
+            vec![
+                LostFile {
+                    holders,
+                    ..LostFile::default()
+                };
+                files
+            ],
+        )
     }
 
     fn open(record: &Record) -> Vec<u64> {
-        record.marks().open().map(|(_, loss)| loss.time_ms).collect()
+        record
+            .marks()
+            .open()
+            .map(|(_, loss)| loss.time_ms)
+            .collect()
     }
 
     #[test]
@@ -174,13 +231,19 @@ mod tests {
         let (mut a, mut b) = (Record::default(), Record::default());
         a.add(A, "a", loss(10, 1), None);
         b.merge(B, a.marks());
-        assert!(b.marks().open().all(|(_, loss)| loss.files.is_empty()), "only the node itself has the names");
+        assert!(
+            b.marks().open().all(|(_, loss)| loss.files.is_empty()),
+            "only the node itself has the names"
+        );
         // The clock of this node has gone back.
         a.add(A, "a", loss(5, 1), None);
         assert_eq!((b.acknowledge().len(), open(&b)), (1, vec![]));
         a.merge(A, b.marks());
         b.merge(B, a.marks());
-        assert_eq!((open(&a), open(&b), a.own().count()), (vec![11], vec![11], 1));
+        assert_eq!(
+            (open(&a), open(&b), a.own().count()),
+            (vec![11], vec![11], 1)
+        );
     }
 
     #[test]
@@ -199,13 +262,29 @@ mod tests {
     fn the_record_fits_into_one_message() {
         let mut record = Record::default();
         for n in 0..3 * LOSSES_MAX as u64 {
-            let added = record.add(A, "a", loss(n, 1500), Some(n.to_string())).unwrap();
+            let added = record
+                .add(A, "a", loss(n, 1500), Some(n.to_string()))
+                .unwrap();
             if n >= 3 * LOSSES_MAX as u64 - 2 {
-                record.name(added.time_ms, vec![Some("\"ä".repeat(2000)); added.files.len()]);
+                record.name(
+                    added.time_ms,
+                    vec![Some("\"ä".repeat(2000)); added.files.len()],
+                );
             }
         }
-        assert_eq!((record.own().count(), record.keys.len()), (LOSSES_MAX, LOSSES_MAX));
-        assert_eq!(record.own().last().map(|loss| (loss.file_count, loss.files.len())), Some((Some(1500), 1000)));
-        assert!(serde_json::to_vec(&record).unwrap().len() < cluster::transport::MESSAGE_BYTES_MAX / 2);
+        assert_eq!(
+            (record.own().count(), record.keys.len()),
+            (LOSSES_MAX, LOSSES_MAX)
+        );
+        assert_eq!(
+            record
+                .own()
+                .last()
+                .map(|loss| (loss.file_count, loss.files.len())),
+            Some((Some(1500), 1000))
+        );
+        assert!(
+            serde_json::to_vec(&record).unwrap().len() < cluster::transport::MESSAGE_BYTES_MAX / 2
+        );
     }
 }

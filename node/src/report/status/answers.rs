@@ -1,4 +1,5 @@
-//! Answers the questions: is the data safe, can a node or a rack be lost now, are writes accepted, could the cluster heal.
+//! Answers the questions: is the data safe, can a node or a rack be lost now, are writes accepted,
+//! could the cluster heal.
 
 use super::{Answer, Facts, Level, answer, good_nodes, layer_name, list, node_name};
 use cluster::config::{Config, MemberState};
@@ -8,22 +9,47 @@ use std::collections::BTreeSet;
 
 pub(super) fn data_safe(config: &Config, lost: &[MirrorId], thin: &[MirrorId]) -> Answer {
     if config.mirrors.is_empty() {
-        return answer(Level::Ok, "there is no data yet: create a file system with 'pulsar mkfs NAME'");
+        return answer(
+            Level::Ok,
+            "there is no data yet: create a file system with 'pulsar mkfs NAME'",
+        );
     }
     let all = config.mirrors.len();
     if !lost.is_empty() {
-        let copies = lost.iter().filter_map(|id| config.mirrors.get(id)).flat_map(|mirror| &mirror.members);
-        let nodes = copies.filter(|copy| copy.state == MemberState::InSync).filter_map(|copy| config.node_of(copy.disk));
-        let waits = list(BTreeSet::from_iter(nodes.map(|node| node_name(config, node))));
-        let text = format!("part of it cannot be reached ({} of {all} mirrors): its newest copy is on {waits}", lost.len());
+        let copies = lost
+            .iter()
+            .filter_map(|id| config.mirrors.get(id))
+            .flat_map(|mirror| &mirror.members);
+        let nodes = copies
+            .filter(|copy| copy.state == MemberState::InSync)
+            .filter_map(|copy| config.node_of(copy.disk));
+        let waits = list(BTreeSet::from_iter(
+            nodes.map(|node| node_name(config, node)),
+        ));
+        let text = format!(
+            "part of it cannot be reached ({} of {all} mirrors): its newest copy is on {waits}",
+            lost.len()
+        );
         return answer(Level::Bad, text);
     }
     if !thin.is_empty() {
-        return answer(Level::Warning, format!("yes, but {} of {all} mirrors have fewer copies than requested", thin.len()));
+        return answer(
+            Level::Warning,
+            format!(
+                "yes, but {} of {all} mirrors have fewer copies than requested",
+                thin.len()
+            ),
+        );
     }
     match config.filesystems.values().map(|f| f.copies).min() {
-        Some(1) => answer(Level::Warning, "yes, but some data has only one copy: it is lost if its disk fails"),
-        Some(n) => answer(Level::Ok, format!("yes, every block is on {n} disks of different nodes")),
+        Some(1) => answer(
+            Level::Warning,
+            "yes, but some data has only one copy: it is lost if its disk fails",
+        ),
+        Some(n) => answer(
+            Level::Ok,
+            format!("yes, every block is on {n} disks of different nodes"),
+        ),
         None => answer(Level::Ok, "yes"),
     }
 }
@@ -39,17 +65,31 @@ pub(super) fn can_lose_node(
         return answer(Level::Bad, "no: part of the data is already out of reach");
     }
     if quorums.is_empty() {
-        return answer(Level::Warning, "in a moment: the cluster is changing its voters");
+        return answer(
+            Level::Warning,
+            "in a moment: the cluster is changing its voters",
+        );
     }
     let planned: Quorum = voters.iter().copied().collect();
     let mut must_stay: VecMap<NodeId, Vec<&str>> = VecMap::new();
     for node in up {
-        let continues = |quorum: &Quorum| quorum.decides(|voter| voter != *node && up.contains(&voter));
+        let continues =
+            |quorum: &Quorum| quorum.decides(|voter| voter != *node && up.contains(&voter));
         if !quorums.iter().chain([&planned]).all(continues) {
-            must_stay.entry(*node).or_default().push("its majority of voters");
+            must_stay
+                .entry(*node)
+                .or_default()
+                .push("its majority of voters");
         }
-        if config.mirrors.values().any(|m| good_nodes(config, m).iter().all(|n| n == node)) {
-            must_stay.entry(*node).or_default().push("the only current copy of some data");
+        if config
+            .mirrors
+            .values()
+            .any(|m| good_nodes(config, m).iter().all(|n| n == node))
+        {
+            must_stay
+                .entry(*node)
+                .or_default()
+                .push("the only current copy of some data");
         }
     }
     if must_stay.is_empty() {
@@ -60,81 +100,185 @@ pub(super) fn can_lose_node(
     if must_stay.len() == up.len() {
         return answer(Level::Warning, format!("no: the cluster would lose {why}"));
     }
-    answer(Level::Warning, format!("not {}: the cluster would lose {why}", list(must_stay.keys().map(|n| node_name(config, *n)))))
+    answer(
+        Level::Warning,
+        format!(
+            "not {}: the cluster would lose {why}",
+            list(must_stay.keys().map(|n| node_name(config, *n)))
+        ),
+    )
 }
 
 pub(super) fn writes_accepted(view: &View, lost: &[MirrorId], facts: &Facts) -> Answer {
     if !lost.is_empty() {
-        return answer(Level::Bad, format!("not to {} of {} mirrors: those writes wait", lost.len(), view.config.mirrors.len()));
+        return answer(
+            Level::Bad,
+            format!(
+                "not to {} of {} mirrors: those writes wait",
+                lost.len(),
+                view.config.mirrors.len()
+            ),
+        );
     }
     let config = &view.config;
     let copies = config.mirrors.values().flat_map(|mirror| &mirror.members);
     let away = copies.filter(|copy| copy.state == MemberState::InSync && !config.serves(copy.disk));
-    let awaited =
-        list(BTreeSet::from_iter(away.filter_map(|copy| config.node_of(copy.disk)).map(|node| node_name(config, node))));
+    let awaited = list(BTreeSet::from_iter(
+        away.filter_map(|copy| config.node_of(copy.disk))
+            .map(|node| node_name(config, node)),
+    ));
     if !awaited.is_empty() {
         return answer(
             Level::Warning,
-            format!("in a moment: some reads and writes wait for the copies on {awaited}, or until the cluster gives these up"),
+            format!(
+                "in a moment: some reads and writes wait for the copies on {awaited}, or until \
+                 the cluster gives these up"
+            ),
         );
     }
     if view.recovered < Layer::Sld {
-        let done = if view.recovered == Layer::None { "nothing" } else { layer_name(view.recovered) };
-        return answer(Level::Warning, format!("in a moment: epoch {} is recovering (done so far: {done})", view.config.epoch.0));
+        let done = if view.recovered == Layer::None {
+            "nothing"
+        } else {
+            layer_name(view.recovered)
+        };
+        return answer(
+            Level::Warning,
+            format!(
+                "in a moment: epoch {} is recovering (done so far: {done})",
+                view.config.epoch.0
+            ),
+        );
     }
-    if let Some((node, what, _)) = facts.no_space.iter().find(|(_, what, _)| !super::problems::is_left_out(&view.config, what)) {
+    if let Some((node, what, _)) = facts
+        .no_space
+        .iter()
+        .find(|(_, what, _)| !super::problems::is_left_out(&view.config, what))
+    {
         let node = node_name(&view.config, *node);
-        return answer(Level::Warning, format!("yes, but writes that need new space wait: {what} on node {node} has none"));
+        return answer(
+            Level::Warning,
+            format!("yes, but writes that need new space wait: {what} on node {node} has none"),
+        );
     }
     answer(Level::Ok, "yes")
 }
 
 pub(super) fn can_heal_node(config: &Config, unhealable: &[NodeId]) -> Answer {
     if let Some(fs) = config.filesystems.values().find(|fs| fs.copies == 1) {
-        return answer(Level::Warning, format!("not fully: file system {} has one copy, and would lose data", fs.name));
+        return answer(
+            Level::Warning,
+            format!(
+                "not fully: file system {} has one copy, and would lose data",
+                fs.name
+            ),
+        );
     }
-    if config.mirrors.values().flat_map(|mirror| &mirror.members).any(|copy| !config.serves(copy.disk)) {
-        return answer(Level::Warning, "not yet: first bring back or remove the nodes and disks that are away");
+    if config
+        .mirrors
+        .values()
+        .flat_map(|mirror| &mirror.members)
+        .any(|copy| !config.serves(copy.disk))
+    {
+        return answer(
+            Level::Warning,
+            "not yet: first bring back or remove the nodes and disks that are away",
+        );
     }
     if unhealable.is_empty() {
-        return answer(Level::Ok, "yes, the other nodes have room for the copies of any one");
+        return answer(
+            Level::Ok,
+            "yes, the other nodes have room for the copies of any one",
+        );
     }
     let names = list(unhealable.iter().map(|node| node_name(config, *node)));
-    let which = if unhealable.len() == config.nodes.len() { "no".into() } else { format!("not {names}") };
-    answer(Level::Warning, format!("{which}: some data would lack a copy until you add a node or disks"))
+    let which = if unhealable.len() == config.nodes.len() {
+        "no".into()
+    } else {
+        format!("not {names}")
+    };
+    answer(
+        Level::Warning,
+        format!("{which}: some data would lack a copy until you add a node or disks"),
+    )
 }
 
-/// Whether all nodes with one value of a label can be lost. This concerns the file systems that spread by its key.
+/// Whether all nodes with one value of a label can be lost. This concerns the file systems that
+/// spread by its key.
 pub(super) fn can_lose_domain(config: &Config, key: &str, quorums: &[Quorum]) -> Answer {
     let up = config.up();
     let counts = |node: &&NodeId| config.nodes[*node].voter || config.has_copies(**node);
-    let unlabelled: Vec<_> = up.iter().filter(|node| config.label_of(**node, key).is_none()).filter(counts).collect();
+    let unlabelled: Vec<_> = up
+        .iter()
+        .filter(|node| config.label_of(**node, key).is_none())
+        .filter(counts)
+        .collect();
     if !unlabelled.is_empty() {
         let names = list(unlabelled.iter().map(|node| node_name(config, **node)));
-        return answer(Level::Warning, format!("unknown: {names} must get a label first ('pulsar node label NODE {key}=VALUE')"));
+        return answer(
+            Level::Warning,
+            format!(
+                "unknown: {names} must get a label first ('pulsar node label NODE {key}=VALUE')"
+            ),
+        );
     }
-    let spreads = |fs| config.placement.spreads.get(fs).is_some_and(|own| own == key);
-    let planned: Quorum = config.nodes.iter().filter(|(_, node)| node.voter).map(|(id, _)| *id).collect();
-    let values: BTreeSet<&str> = up.iter().filter_map(|node| config.label_of(*node, key)).collect();
+    let spreads = |fs| {
+        config
+            .placement
+            .spreads
+            .get(fs)
+            .is_some_and(|own| own == key)
+    };
+    let planned: Quorum = config
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.voter)
+        .map(|(id, _)| *id)
+        .collect();
+    let values: BTreeSet<&str> = up
+        .iter()
+        .filter_map(|node| config.label_of(*node, key))
+        .collect();
     let lacks_third = values.len() < 3 && config.nodes.values().all(|node| node.up);
-    let remedy = if lacks_third { format!("; add a node in a third {key}") } else { String::new() };
+    let remedy = if lacks_third {
+        format!("; add a node in a third {key}")
+    } else {
+        String::new()
+    };
     let (mut must_stay, mut reasons) = (BTreeSet::new(), BTreeSet::new());
     for value in values {
-        let remains = |node: NodeId| up.contains(&node) && config.label_of(node, key) != Some(value);
+        let remains =
+            |node: NodeId| up.contains(&node) && config.label_of(node, key) != Some(value);
         let mut mirrors = config.mirrors.values().filter(|mirror| spreads(&mirror.fs));
-        let has_votes = quorums.iter().chain([&planned]).all(|quorum| quorum.decides(remains));
+        let has_votes = quorums
+            .iter()
+            .chain([&planned])
+            .all(|quorum| quorum.decides(remains));
         let has_data = mirrors.all(|mirror| good_nodes(config, mirror).into_iter().any(remains));
         reasons.extend((!has_votes).then_some("its majority of voters"));
         reasons.extend((!has_data).then_some("the only current copy of some data"));
         must_stay.extend((!has_votes || !has_data).then_some(value));
     }
-    let others = list(config.filesystems.iter().filter(|(id, _)| !spreads(id)).map(|(_, fs)| &fs.name));
+    let others = list(
+        config
+            .filesystems
+            .iter()
+            .filter(|(id, _)| !spreads(id))
+            .map(|(_, fs)| &fs.name),
+    );
     match (must_stay.is_empty(), others.is_empty()) {
         (true, true) => answer(Level::Ok, "yes, any one"),
-        (true, false) => answer(Level::Ok, format!("yes, any one, but not for file systems without spread={key}: {others}")),
+        (true, false) => answer(
+            Level::Ok,
+            format!("yes, any one, but not for file systems without spread={key}: {others}"),
+        ),
         _ => answer(
             Level::Warning,
-            format!("not {}: the cluster would lose {}{remedy}", list(must_stay), Vec::from_iter(reasons).join(" and ")),
+            format!(
+                "not {}: the cluster would lose {}{remedy}",
+                list(must_stay),
+                Vec::from_iter(reasons).join(" and ")
+            ),
         ),
     }
 }

@@ -1,4 +1,5 @@
-//! The programs that mounts refuse after a loss, and the problem `programs_barred`. All users can read this, so it names no file.
+//! The programs that mounts refuse after a loss, and the problem `programs_barred`. All users can
+//! read this, so it names no file.
 
 use super::{Level, Problem, Status, answer, list};
 use crate::report::losses::{BlockReason, BlockedProgram};
@@ -30,16 +31,36 @@ pub struct BlockedStatus {
 }
 
 impl BlockedStatus {
-    /// Groups the blocked processes of a node's file systems. Leaves out those that have met no refusal: a program that only
-    /// appends to a log with a loss never meets one.
-    pub(crate) fn sum_up<'a>(node: &str, blocked: impl Iterator<Item = (&'a str, Vec<BlockedProgram>)>) -> Vec<BlockedStatus> {
+    /// Groups the blocked processes of a node's file systems. Leaves out those that have met no
+    /// refusal: a program that only appends to a log with a loss never meets one.
+    pub(crate) fn sum_up<'a>(
+        node: &str,
+        blocked: impl Iterator<Item = (&'a str, Vec<BlockedProgram>)>,
+    ) -> Vec<BlockedStatus> {
         let mut groups = BTreeMap::new();
         for (fs, mut programs) in blocked {
             programs.sort();
-            for BlockedProgram { pid, session, command, unit, reason, .. } in programs.into_iter().filter(|p| p.was_refused) {
-                let session = (!unit.as_ref().is_some_and(|unit| unit.ends_with(".service"))).then_some(session);
+            for BlockedProgram {
+                pid,
+                session,
+                command,
+                unit,
+                reason,
+                ..
+            } in programs.into_iter().filter(|p| p.was_refused)
+            {
+                let session = (!unit.as_ref().is_some_and(|unit| unit.ends_with(".service")))
+                    .then_some(session);
                 let key = (session, unit.clone(), fs);
-                let first = || BlockedStatus { node: node.into(), fs: fs.into(), unit, command, pid, processes: 0, reason };
+                let first = || BlockedStatus {
+                    node: node.into(),
+                    fs: fs.into(),
+                    unit,
+                    command,
+                    pid,
+                    processes: 0,
+                    reason,
+                };
                 let group = groups.entry(key).or_insert_with(first);
                 (group.processes, group.reason) = (group.processes + 1, group.reason.min(reason));
             }
@@ -48,7 +69,10 @@ impl BlockedStatus {
     }
 
     fn name(&self) -> String {
-        let place = self.unit.clone().unwrap_or_else(|| format!("process {}", self.pid));
+        let place = self
+            .unit
+            .clone()
+            .unwrap_or_else(|| format!("process {}", self.pid));
         format!("{} ({place})", self.command)
     }
 }
@@ -56,20 +80,45 @@ impl BlockedStatus {
 /// Adds the blocked programs to the report.
 pub(super) fn report(status: &mut Status, blocked: &[BlockedStatus]) {
     status.blocked = blocked.to_vec();
-    status.blocked.sort_by(|a, b| (&a.node, &a.fs).cmp(&(&b.node, &b.fs)));
-    for of_mount in status.blocked.chunk_by(|a, b| (&a.node, &a.fs) == (&b.node, &b.fs)) {
-        let programs =
-            Vec::from_iter(of_mount.iter().map(|program| format!("{}: {}", program.name(), program.reason))).join("; ");
-        let what =
-            format!("after a loss, node {} refuses calls of these programs in {}: {programs}", of_mount[0].node, of_mount[0].fs);
-        let action = "kill these programs and start them again, or let the setting 'restart_units' do that; in a shell, log in again, or put 'setsid -w' before a command; 'pulsar losses' lists the files";
-        status.problems.push(Problem { code: "programs_barred".into(), level: Level::Warning, what, action: action.into() });
+    status
+        .blocked
+        .sort_by(|a, b| (&a.node, &a.fs).cmp(&(&b.node, &b.fs)));
+    for of_mount in status
+        .blocked
+        .chunk_by(|a, b| (&a.node, &a.fs) == (&b.node, &b.fs))
+    {
+        let programs = Vec::from_iter(
+            of_mount
+                .iter()
+                .map(|program| format!("{}: {}", program.name(), program.reason)),
+        )
+        .join("; ");
+        let what = format!(
+            "after a loss, node {} refuses calls of these programs in {}: {programs}",
+            of_mount[0].node, of_mount[0].fs
+        );
+        let action = "kill these programs and start them again, or let the setting \
+                      'restart_units' do that; in a shell, log in again, or put 'setsid -w' \
+                      before a command; 'pulsar losses' lists the files";
+        status.problems.push(Problem {
+            code: "programs_barred".into(),
+            level: Level::Warning,
+            what,
+            action: action.into(),
+        });
     }
-    let names = BTreeSet::from_iter(blocked.iter().map(|program| format!("{} on {}", program.name(), program.node)));
+    let names = BTreeSet::from_iter(
+        blocked
+            .iter()
+            .map(|program| format!("{} on {}", program.name(), program.node)),
+    );
     if !names.is_empty() && status.writes_accepted.level == Level::Ok {
         let more = (names.len() > IN_ANSWER_MAX).then(|| "and others".to_owned());
         let named = list(names.iter().take(IN_ANSWER_MAX).cloned().chain(more));
-        status.writes_accepted = answer(Level::Warning, format!("not from {} barred program(s): {named}", names.len()));
+        status.writes_accepted = answer(
+            Level::Warning,
+            format!("not from {} barred program(s): {named}", names.len()),
+        );
     }
 }
 
@@ -80,11 +129,24 @@ mod tests {
     use crate::testing::{facts, three, view};
 
     fn process(pid: u32, command: &str, unit: Option<&str>, reason: BlockReason) -> BlockedProgram {
-        BlockedProgram { pid, session: pid, command: command.into(), unit: unit.map(String::from), reason, was_refused: true }
+        BlockedProgram {
+            pid,
+            session: pid,
+            command: command.into(),
+            unit: unit.map(String::from),
+            reason,
+            was_refused: true,
+        }
     }
 
     fn status_with(programs: Vec<BlockedProgram>) -> Status {
-        assess(&view(three()), &Facts { blocked: BlockedStatus::sum_up("n2", [("data", programs)].into_iter()), ..facts() })
+        assess(
+            &view(three()),
+            &Facts {
+                blocked: BlockedStatus::sum_up("n2", [("data", programs)].into_iter()),
+                ..facts()
+            },
+        )
     }
 
     #[test]
@@ -93,22 +155,50 @@ mod tests {
             process(8, "worker", Some("db.service"), BlockReason::SpoiledFile),
             process(7, "db", Some("db.service"), BlockReason::UndoneChange),
             process(9, "sh", None, BlockReason::LostLock),
-            BlockedProgram { was_refused: false, ..process(10, "logger", None, BlockReason::SpoiledFile) },
+            BlockedProgram {
+                was_refused: false,
+                ..process(10, "logger", None, BlockReason::SpoiledFile)
+            },
         ]);
-        assert_eq!(status.writes_accepted.text, "not from 2 barred program(s): db (db.service) on n2, sh (process 9) on n2");
         assert_eq!(
-            (status.worst(), &*status.problems[0].code, status.blocked[0].processes),
+            status.writes_accepted.text,
+            "not from 2 barred program(s): db (db.service) on n2, sh (process 9) on n2"
+        );
+        assert_eq!(
+            (
+                status.worst(),
+                &*status.problems[0].code,
+                status.blocked[0].processes
+            ),
             (Level::Warning, "programs_barred", 2)
         );
-        assert!(status.problems[0].what.ends_with("db (db.service): its file has lost data; sh (process 9): it has lost a lock"));
+        assert!(status.problems[0].what.ends_with(
+            "db (db.service): its file has lost data; sh (process 9): it has lost a lock"
+        ));
         assert!(status.problems[0].action.contains("in a shell"));
     }
 
     #[test]
     fn many_sessions_hide_no_service() {
         let sessions = (1..1000).map(|pid| process(pid, "sh", None, BlockReason::UndoneChange));
-        let status = status_with(sessions.chain([process(5000, "db", Some("db.service"), BlockReason::LostLock)]).collect());
-        assert_eq!((status.blocked.len(), &*status.blocked[0].command), (REPORTED_MAX, "db"));
-        assert!(status.writes_accepted.text.ends_with(", and others"), "{}", status.writes_accepted.text);
+        let status = status_with(
+            sessions
+                .chain([process(
+                    5000,
+                    "db",
+                    Some("db.service"),
+                    BlockReason::LostLock,
+                )])
+                .collect(),
+        );
+        assert_eq!(
+            (status.blocked.len(), &*status.blocked[0].command),
+            (REPORTED_MAX, "db")
+        );
+        assert!(
+            status.writes_accepted.text.ends_with(", and others"),
+            "{}",
+            status.writes_accepted.text
+        );
     }
 }

@@ -1,12 +1,20 @@
 //! Lists the nodes, disks, mirrors and file systems.
 
-use super::{BLOCK, CopyState, CopyStatus, DiskState, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus, node_name};
+use super::{
+    BLOCK, CopyState, CopyStatus, DiskState, DiskStatus, Facts, FsStatus, MirrorStatus, NodeStatus,
+    node_name,
+};
 use cluster::config::{Config, DiskHealth, Drainee, Member, MemberState, MirrorInfo};
 use cluster::ids::hex;
 use cluster::{DiskId, MirrorId, NodeId, VecMap};
 
 fn drain_state(config: &Config, drainee: Drainee) -> String {
-    if config.is_vacant(drainee) { "drained" } else { "draining" }.into()
+    if config.is_vacant(drainee) {
+        "drained"
+    } else {
+        "draining"
+    }
+    .into()
 }
 
 pub(super) fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
@@ -23,7 +31,9 @@ pub(super) fn nodes(config: &Config, facts: &Facts) -> Vec<NodeStatus> {
         loss_percent: None,
         build: facts.builds.get(id).cloned().unwrap_or_default(),
         labels: config.placement.labels.get(id).cloned().unwrap_or_default(),
-        drain: config.has_drain(Drainee::Node(*id)).then(|| drain_state(config, Drainee::Node(*id))),
+        drain: config
+            .has_drain(Drainee::Node(*id))
+            .then(|| drain_state(config, Drainee::Node(*id))),
     };
     config.nodes.iter().map(one).collect()
 }
@@ -48,7 +58,9 @@ pub(super) fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
             DiskHealth::Good => DiskState::Offline,
         },
         leaving: config.leaves(*id),
-        drain: config.is_drained(*id).then(|| drain_state(config, Drainee::Disk(*id))),
+        drain: config
+            .is_drained(*id)
+            .then(|| drain_state(config, Drainee::Disk(*id))),
         facts: facts.disks.get(&id.0).cloned().unwrap_or_default(),
     };
     config.disks.iter().map(one).collect()
@@ -57,7 +69,9 @@ pub(super) fn disks(config: &Config, facts: &Facts) -> Vec<DiskStatus> {
 pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {
     let copy = |m: &Member| CopyStatus {
         disk: m.disk.0,
-        node: config.node_of(m.disk).map_or_else(|| "?".into(), |n| node_name(config, n)),
+        node: config
+            .node_of(m.disk)
+            .map_or_else(|| "?".into(), |n| node_name(config, n)),
         state: match m.state {
             MemberState::InSync => CopyState::InSync,
             MemberState::Syncing { .. } => CopyState::Syncing,
@@ -67,7 +81,10 @@ pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {
     };
     let one = |(id, m): (&MirrorId, &MirrorInfo)| MirrorStatus {
         id: id.0,
-        fs: config.filesystems.get(&m.fs).map_or_else(|| m.fs.to_string(), |f| f.name.clone()),
+        fs: config
+            .filesystems
+            .get(&m.fs)
+            .map_or_else(|| m.fs.to_string(), |f| f.name.clone()),
         size_bytes: u64::from(m.blocks) * BLOCK,
         copies: m.members.iter().map(copy).collect(),
     };
@@ -76,17 +93,27 @@ pub(super) fn mirrors(config: &Config) -> Vec<MirrorStatus> {
 
 pub(super) fn filesystems(config: &Config, facts: &Facts) -> Vec<FsStatus> {
     let size = |f: &cluster::config::FsInfo| {
-        f.mirrors.iter().filter_map(|m| config.mirrors.get(m)).map(|m| u64::from(m.blocks) * BLOCK).sum()
+        f.mirrors
+            .iter()
+            .filter_map(|m| config.mirrors.get(m))
+            .map(|m| u64::from(m.blocks) * BLOCK)
+            .sum()
     };
     let one = |(id, f): (&cluster::FsId, &cluster::config::FsInfo)| FsStatus {
         name: f.name.clone(),
         copies: f.copies,
         formatted: f.formatted,
         reserved: config.limit_of(*id).is_none(),
-        limit_bytes: config.limit_of(*id).flatten().map(|blocks| blocks.saturating_mul(BLOCK)),
+        limit_bytes: config
+            .limit_of(*id)
+            .flatten()
+            .map(|blocks| blocks.saturating_mul(BLOCK)),
         reserve_bytes: config.reserve_of(*id).saturating_mul(BLOCK),
         spread: config.placement.spreads.get(id).cloned(),
-        size_bytes: facts.space.get(&f.name).map_or_else(|| size(f), |s| s.size_bytes),
+        size_bytes: facts
+            .space
+            .get(&f.name)
+            .map_or_else(|| size(f), |s| s.size_bytes),
         used_bytes: facts.space.get(&f.name).map(|s| s.used_bytes),
         snapshots: super::snapshots::summary(config, *id, facts.now_s),
     };

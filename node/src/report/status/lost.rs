@@ -9,7 +9,9 @@ pub(super) fn problem(loss: &Loss) -> Problem {
         code: "data_lost".into(),
         level: Level::Warning,
         what: loss.to_string(),
-        action: "'pulsar losses' lists the files and the barred programs; check them, and then run 'pulsar losses ack'".into(),
+        action: "'pulsar losses' lists the files and the barred programs; check them, and then \
+                 run 'pulsar losses ack'"
+            .into(),
     }
 }
 
@@ -22,10 +24,29 @@ mod tests {
 
     #[test]
     fn a_loss_warns_without_file_names() {
-        let file = LostFile { path: Some("/secret".into()), ..LostFile::default() };
-        let loss = Loss { node: "n2".into(), ..Loss::of(u64::MAX, Cause::CutOff, "data", vec![file]) };
-        let status = assess(&view(three()), &Facts { losses: vec![loss], ..facts() });
-        assert_eq!((status.worst(), &*status.problems[0].code), (Level::Warning, "data_lost"));
-        assert!(status.problems[0].what.contains("node n2") && !format!("{status:?}").contains("secret"), "{status:?}");
+        let file = LostFile {
+            path: Some("/secret".into()),
+            ..LostFile::default()
+        };
+        let loss = Loss {
+            node: "n2".into(),
+            ..Loss::of(u64::MAX, Cause::CutOff, "data", vec![file])
+        };
+        let status = assess(
+            &view(three()),
+            &Facts {
+                losses: vec![loss],
+                ..facts()
+            },
+        );
+        assert_eq!(
+            (status.worst(), &*status.problems[0].code),
+            (Level::Warning, "data_lost")
+        );
+        assert!(
+            status.problems[0].what.contains("node n2")
+                && !format!("{status:?}").contains("secret"),
+            "{status:?}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The report of a node outside the majority: it is starting or cut off, or too many nodes have lost their Raft state.
+//! The report of a node outside the majority: it is starting or cut off, or too many nodes have
+//! lost their Raft state.
 
 use super::{Level, Problem, Status, answer, list};
 use cluster::node::{LostState, Obstacle};
@@ -6,14 +7,24 @@ use cluster::node::{LostState, Obstacle};
 impl Status {
     /// Why the report is not `current`, as the end of a sentence about the node.
     pub fn absence(&self) -> &'static str {
-        if self.problems.iter().any(|problem| problem.code == "daemon_starting") { "starting" } else { "cut off" }
+        if self
+            .problems
+            .iter()
+            .any(|problem| problem.code == "daemon_starting")
+        {
+            "starting"
+        } else {
+            "cut off"
+        }
     }
 }
 
 /// Replaces the three answers, which this node cannot know, and adds the reason as a problem.
 pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&LostState>) {
     // The other obstacles also occur for a moment while the nodes start.
-    let lost = lost.filter(|lost| !is_starting || matches!(lost.obstacle, Obstacle::DisksDiffer | Obstacle::OldLog));
+    let lost = lost.filter(|lost| {
+        !is_starting || matches!(lost.obstacle, Obstacle::DisksDiffer | Obstacle::OldLog)
+    });
     let (state, writes, problem) = if let Some(lost) = lost {
         (
             "outside a majority",
@@ -21,64 +32,126 @@ pub(super) fn describe(status: &mut Status, is_starting: bool, lost: Option<&Los
             state_lost(lost),
         )
     } else if is_starting {
-        ("starting", "not yet on this node: reads and writes wait until it has entered the cluster", starting(status))
+        (
+            "starting",
+            "not yet on this node: reads and writes wait until it has entered the cluster",
+            starting(status),
+        )
     } else {
-        let writes = "not on this node: reads and writes wait until it rejoins the cluster, and then continue without a remount";
+        let writes = "not on this node: reads and writes wait until it rejoins the cluster, and \
+                      then continue without a remount";
         ("cut off from the majority", writes, cut_off(status))
     };
-    let safe = format!("unknown: this node is {state}. Below is its last known state, from epoch {}", status.epoch);
+    let safe = format!(
+        "unknown: this node is {state}. Below is its last known state, from epoch {}",
+        status.epoch
+    );
     status.data_safe = answer(Level::Unknown, safe);
     status.can_lose_node = answer(Level::Unknown, "unknown: ask a node in the majority");
     status.writes_accepted = answer(Level::Bad, writes);
     status.problems.push(problem);
 }
 
-/// With lost state, the configuration is outdated or empty. Its advice could remove a running node, so only local causes remain.
+/// With lost state, the configuration is outdated or empty. Its advice could remove a running node,
+/// so only local causes remain.
 pub(super) fn drop_outdated(problems: &mut Vec<Problem>) {
     if problems.iter().any(|problem| problem.code == "state_lost") {
-        problems.retain(|problem| ["state_lost", "no_room", "disk_not_opened", "data_lost"].contains(&&*problem.code));
+        problems.retain(|problem| {
+            ["state_lost", "no_room", "disk_not_opened", "data_lost"].contains(&&*problem.code)
+        });
     }
 }
 
 fn starting(status: &Status) -> Problem {
-    let what = format!("node {} is starting, and waits for the cluster to admit it", status.node);
+    let what = format!(
+        "node {} is starting, and waits for the cluster to admit it",
+        status.node
+    );
     let action = "wait a few seconds, or run this command on another node".into();
-    Problem { code: "daemon_starting".into(), level: Level::Bad, what, action }
+    Problem {
+        code: "daemon_starting".into(),
+        level: Level::Bad,
+        what,
+        action,
+    }
 }
 
-fn state_lost(LostState { lost, obstacle, newest }: &LostState) -> Problem {
-    let cause = format!("raft.redb on {} was lost, damaged or older than the disks", list(lost));
-    let recover =
-        format!("on {newest}, run 'pulsar stop', 'pulsar recover --accept-loss' and 'pulsar start'; the others then rejoin");
+fn state_lost(
+    LostState {
+        lost,
+        obstacle,
+        newest,
+    }: &LostState,
+) -> Problem {
+    let cause = format!(
+        "raft.redb on {} was lost, damaged or older than the disks",
+        list(lost)
+    );
+    let recover = format!(
+        "on {newest}, run 'pulsar stop', 'pulsar recover --accept-loss' and 'pulsar start'; the \
+         others then rejoin"
+    );
     let (what, action) = match obstacle {
         Obstacle::Unknown => (
             "this node has lost its raft.redb, and no majority has readmitted it".into(),
-            "run 'pulsar status' on a node with disks; if all is well there, check the network between the nodes".into(),
+            "run 'pulsar status' on a node with disks; if all is well there, check the network \
+             between the nodes"
+                .into(),
         ),
         Obstacle::Silent(nodes) => (
             format!("{cause}, and there is no answer from {}", list(nodes)),
             format!(
-                "start pulsard 1.0.0-rc.1 or later on {}, and check the network; only if that is impossible and no majority runs elsewhere: {recover}",
+                "start pulsard 1.0.0-rc.1 or later on {}, and check the network; only if that is \
+                 impossible and no majority runs elsewhere: {recover}",
                 list(nodes)
             ),
         ),
-        Obstacle::Stores(nodes) => (format!("{cause}, and the cluster cannot continue with that of {}", list(nodes)), recover),
-        Obstacle::DisksDiffer => (format!("{cause}, and the disks do not all carry the same configuration"), recover),
+        Obstacle::Stores(nodes) => (
+            format!(
+                "{cause}, and the cluster cannot continue with that of {}",
+                list(nodes)
+            ),
+            recover,
+        ),
+        Obstacle::DisksDiffer => (
+            format!("{cause}, and the disks do not all carry the same configuration"),
+            recover,
+        ),
         Obstacle::OldLog => (
             "raft.redb on this node is older than the one that it has used before".into(),
-            "on this node, run 'pulsar stop', delete raft.redb in its state directory, and run 'pulsar start'".into(),
+            "on this node, run 'pulsar stop', delete raft.redb in its state directory, and run \
+             'pulsar start'"
+                .into(),
         ),
     };
-    Problem { code: "state_lost".into(), level: Level::Bad, what, action }
+    Problem {
+        code: "state_lost".into(),
+        level: Level::Bad,
+        what,
+        action,
+    }
 }
 
 fn cut_off(status: &Status) -> Problem {
-    let voters: Vec<&str> = status.nodes.iter().filter(|node| node.voter).map(|node| &*node.name).collect();
+    let voters: Vec<&str> = status
+        .nodes
+        .iter()
+        .filter(|node| node.voter)
+        .map(|node| &*node.name)
+        .collect();
     Problem {
         code: "cut_off".into(),
         level: Level::Bad,
-        what: format!("node {} cannot reach the leader, or a majority of the {} voters ({})", status.node, voters.len(), list(&voters)),
-        action: "check the network between the nodes, and that pulsard runs on them; this node then rejoins by itself; if they are lost for good, 'pulsar recover' continues the cluster from here".into(),
+        what: format!(
+            "node {} cannot reach the leader, or a majority of the {} voters ({})",
+            status.node,
+            voters.len(),
+            list(&voters)
+        ),
+        action: "check the network between the nodes, and that pulsard runs on them; this node \
+                 then rejoins by itself; if they are lost for good, 'pulsar recover' continues \
+                 the cluster from here"
+            .into(),
     }
 }
 
@@ -91,18 +164,49 @@ mod tests {
     #[test]
     fn status_names_the_node_for_recover() {
         let problems = |obstacle, is_starting| {
-            let lost = LostState { lost: vec!["a".into(), "b".into()], obstacle, newest: "b".into() };
-            let findings = [(cluster::NodeId(1), Findings { lost_state: Some(lost), ..Findings::default() })].into();
-            assess(&view(cluster::Config::default()), &Facts { findings, is_starting, ..Facts::default() }).problems
+            let lost = LostState {
+                lost: vec!["a".into(), "b".into()],
+                obstacle,
+                newest: "b".into(),
+            };
+            let findings = [(
+                cluster::NodeId(1),
+                Findings {
+                    lost_state: Some(lost),
+                    ..Findings::default()
+                },
+            )]
+            .into();
+            assess(
+                &view(cluster::Config::default()),
+                &Facts {
+                    findings,
+                    is_starting,
+                    ..Facts::default()
+                },
+            )
+            .problems
         };
         let silent = || Obstacle::Silent(vec!["c".into()]);
         assert_eq!(problems(silent(), true)[0].code, "daemon_starting");
-        for (found, cause) in
-            [(problems(silent(), false), "no answer from c"), (problems(Obstacle::DisksDiffer, true), "the same")]
-        {
-            assert_eq!(Vec::from_iter(found.iter().map(|problem| &*problem.code)), ["state_lost"]);
-            assert!(found[0].what.starts_with("raft.redb on a, b") && found[0].what.contains(cause), "{found:?}");
-            assert!(found[0].action.contains("on b, run 'pulsar stop', 'pulsar recover"), "{found:?}");
+        for (found, cause) in [
+            (problems(silent(), false), "no answer from c"),
+            (problems(Obstacle::DisksDiffer, true), "the same"),
+        ] {
+            assert_eq!(
+                Vec::from_iter(found.iter().map(|problem| &*problem.code)),
+                ["state_lost"]
+            );
+            assert!(
+                found[0].what.starts_with("raft.redb on a, b") && found[0].what.contains(cause),
+                "{found:?}"
+            );
+            assert!(
+                found[0]
+                    .action
+                    .contains("on b, run 'pulsar stop', 'pulsar recover"),
+                "{found:?}"
+            );
         }
     }
 
@@ -110,29 +214,80 @@ mod tests {
     fn an_old_configuration_gives_no_advice() {
         let mut config = three();
         config.nodes.get_mut(&cluster::NodeId(2)).unwrap().up = false;
-        let lost_state = Some(LostState { obstacle: Obstacle::OldLog, ..LostState::default() });
-        let findings = [(cluster::NodeId(1), Findings { lost_state, ..Findings::default() })].into();
-        let problems = assess(&view(config), &Facts { findings, ..Facts::default() }).problems;
-        assert_eq!(Vec::from_iter(problems.iter().map(|problem| &*problem.code)), ["state_lost"]);
-        assert!(problems[0].action.contains("delete raft.redb"), "{problems:?}");
+        let lost_state = Some(LostState {
+            obstacle: Obstacle::OldLog,
+            ..LostState::default()
+        });
+        let findings = [(
+            cluster::NodeId(1),
+            Findings {
+                lost_state,
+                ..Findings::default()
+            },
+        )]
+        .into();
+        let problems = assess(
+            &view(config),
+            &Facts {
+                findings,
+                ..Facts::default()
+            },
+        )
+        .problems;
+        assert_eq!(
+            Vec::from_iter(problems.iter().map(|problem| &*problem.code)),
+            ["state_lost"]
+        );
+        assert!(
+            problems[0].action.contains("delete raft.redb"),
+            "{problems:?}"
+        );
     }
 
     #[test]
     fn a_node_without_configuration_knows_its_name() {
-        let facts = Facts { name: Some("oak".into()), is_starting: true, ..Facts::default() };
+        let facts = Facts {
+            name: Some("oak".into()),
+            is_starting: true,
+            ..Facts::default()
+        };
         let status = assess(&view(cluster::Config::default()), &facts);
-        assert!(status.node == "oak" && status.problems[0].what.starts_with("node oak is"), "{status:?}");
+        assert!(
+            status.node == "oak" && status.problems[0].what.starts_with("node oak is"),
+            "{status:?}"
+        );
     }
 
     #[test]
     fn a_starting_node_is_not_cut_off() {
         let mut config = three();
         config.nodes.get_mut(&cluster::NodeId(1)).unwrap().up = false;
-        let [starting, cut_off] =
-            [true, false].map(|is_starting| assess(&view(config.clone()), &Facts { is_starting, ..Facts::default() }));
-        assert_eq!(starting.problems.iter().map(|problem| &problem.code).collect::<Vec<_>>(), ["daemon_starting"]);
+        let [starting, cut_off] = [true, false].map(|is_starting| {
+            assess(
+                &view(config.clone()),
+                &Facts {
+                    is_starting,
+                    ..Facts::default()
+                },
+            )
+        });
+        assert_eq!(
+            starting
+                .problems
+                .iter()
+                .map(|problem| &problem.code)
+                .collect::<Vec<_>>(),
+            ["daemon_starting"]
+        );
         assert!(!format!("{starting:?}").contains("cut off"), "{starting:?}");
-        assert_eq!((starting.absence(), cut_off.absence()), ("starting", "cut off"));
-        assert_eq!((starting.current, starting.worst()), (false, cut_off.worst()), "scripts see no difference");
+        assert_eq!(
+            (starting.absence(), cut_off.absence()),
+            ("starting", "cut off")
+        );
+        assert_eq!(
+            (starting.current, starting.worst()),
+            (false, cut_off.worst()),
+            "scripts see no difference"
+        );
     }
 }

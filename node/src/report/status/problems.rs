@@ -10,7 +10,14 @@ type Add<'a> = &'a mut dyn FnMut(&str, Level, String, String);
 
 pub(super) fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut Vec<Problem>) {
     let config = &*view.config;
-    let add = &mut |code: &str, level, what, action| out.push(Problem { code: code.into(), level, what, action });
+    let add = &mut |code: &str, level, what, action| {
+        out.push(Problem {
+            code: code.into(),
+            level,
+            what,
+            action,
+        })
+    };
     of_nodes(view, facts, add);
     of_disks(config, facts, add);
     of_copies(config, facts, add);
@@ -23,84 +30,187 @@ pub(super) fn problems(view: &View, facts: &Facts, lost: &[MirrorId], out: &mut 
 fn of_nodes(view: &View, facts: &Facts, add: Add<'_>) {
     let config = &*view.config;
     let starts_here = |node: NodeId| facts.is_starting && node == view.me;
-    for (_, node) in config.nodes.iter().filter(|(id, n)| !n.up && !starts_here(**id)) {
-        let (name, addr, port) = (&node.name, &node.addr, node.addr.rsplit(':').next().unwrap_or("?"));
-        let (code, state) =
-            if node.incarnation.0 == 0 { ("node_never_up", "has not started yet") } else { ("node_down", "is down") };
-        let action = format!(
-            "start pulsard there ('systemctl start pulsard', or 'pulsar start'); if it is running, check that port {port} is open for UDP and TCP, and restart no other node until it is back; if the machine is lost, run 'pulsar node remove {name}'"
+    for (_, node) in config
+        .nodes
+        .iter()
+        .filter(|(id, n)| !n.up && !starts_here(**id))
+    {
+        let (name, addr, port) = (
+            &node.name,
+            &node.addr,
+            node.addr.rsplit(':').next().unwrap_or("?"),
         );
-        add(code, Level::Warning, format!("node {name} ({addr}) {state}"), action);
+        let (code, state) = if node.incarnation.0 == 0 {
+            ("node_never_up", "has not started yet")
+        } else {
+            ("node_down", "is down")
+        };
+        let action = format!(
+            "start pulsard there ('systemctl start pulsard', or 'pulsar start'); if it is \
+             running, check that port {port} is open for UDP and TCP, and restart no other node \
+             until it is back; if the machine is lost, run 'pulsar node remove {name}'"
+        );
+        add(
+            code,
+            Level::Warning,
+            format!("node {name} ({addr}) {state}"),
+            action,
+        );
     }
 }
 
 fn of_disks(config: &Config, facts: &Facts, add: Add<'_>) {
-    for (id, disk) in config.disks.iter().filter(|(id, d)| d.is_out() && !config.seems_replaced(**id)) {
+    for (id, disk) in config
+        .disks
+        .iter()
+        .filter(|(id, d)| d.is_out() && !config.seems_replaced(**id))
+    {
         let place = format!("disk {id} on node {}", node_name(config, disk.node));
         let replace = format!("'pulsar disk replace {id} PATH'");
         if disk.health != DiskHealth::Missing {
             let action = format!(
-                "if a cable or the controller was at fault, repair it and restart pulsard there: the cluster then updates the disk and uses it again; if the disk is broken, insert a new one and run {replace} on that node"
+                "if a cable or the controller was at fault, repair it and restart pulsard there: \
+                 the cluster then updates the disk and uses it again; if the disk is broken, \
+                 insert a new one and run {replace} on that node"
             );
-            add("disk_faulted", Level::Warning, format!("{place} failed; the cluster no longer uses it"), action);
+            add(
+                "disk_faulted",
+                Level::Warning,
+                format!("{place} failed; the cluster no longer uses it"),
+                action,
+            );
         } else if facts.silent.contains(&id.0) {
-            let what = format!("{place} does not respond, keeps dropping out or cannot write; the cluster does not use it now");
-            let check =
-                if is_full(facts, *id) { "free some space" } else { "check the kernel log, the cable and the controller" };
-            let then = "the cluster uses the disk again once it responds, after a pause if it has dropped out before";
-            add("disk_silent", Level::Warning, what, format!("{check} there; {then}; if the disk is lost, run {replace}"));
+            let what = format!(
+                "{place} does not respond, keeps dropping out or cannot write; the cluster does \
+                 not use it now"
+            );
+            let check = if is_full(facts, *id) {
+                "free some space"
+            } else {
+                "check the kernel log, the cable and the controller"
+            };
+            let then = "the cluster uses the disk again once it responds, after a pause if it has \
+                        dropped out before";
+            add(
+                "disk_silent",
+                Level::Warning,
+                what,
+                format!("{check} there; {then}; if the disk is lost, run {replace}"),
+            );
         } else {
-            let what = format!("{place} is missing: pulsard could not open it when it started, and runs without it");
-            let connect = "connect the disk or correct its path in the configuration file, then restart pulsard there";
-            add("disk_missing", Level::Warning, what, format!("{connect}; if the disk is lost, run {replace}"));
+            let what = format!(
+                "{place} is missing: pulsard could not open it when it started, and runs without \
+                 it"
+            );
+            let connect = "connect the disk or correct its path in the configuration file, then \
+                           restart pulsard there";
+            add(
+                "disk_missing",
+                Level::Warning,
+                what,
+                format!("{connect}; if the disk is lost, run {replace}"),
+            );
         }
     }
     for (node, path, why) in &facts.disk_errors {
-        let what = format!("node {} cannot use disk {path}: {why}", node_name(config, *node));
-        let action = "check the device and its path in the configuration file, then restart pulsard there";
+        let what = format!(
+            "node {} cannot use disk {path}: {why}",
+            node_name(config, *node)
+        );
+        let action =
+            "check the device and its path in the configuration file, then restart pulsard there";
         add("disk_not_opened", Level::Warning, what, action.into());
     }
     for (node, what, why) in &facts.no_space {
         let (level, effect, then) = match is_left_out(config, what) {
-            true => (Level::Warning, "the cluster continues without it", "the disk then catches up by itself"),
-            false => (Level::Bad, "writes to it wait", "the writes then continue by themselves"),
+            true => (
+                Level::Warning,
+                "the cluster continues without it",
+                "the disk then catches up by itself",
+            ),
+            false => (
+                Level::Bad,
+                "writes to it wait",
+                "the writes then continue by themselves",
+            ),
         };
-        let what = format!("{what} on node {} has no free space, so {effect}: {why}", node_name(config, *node));
-        add("no_room", level, what, format!("free some space on the file system that holds it; {then}"));
+        let what = format!(
+            "{what} on node {} has no free space, so {effect}: {why}",
+            node_name(config, *node)
+        );
+        add(
+            "no_room",
+            level,
+            what,
+            format!("free some space on the file system that holds it; {then}"),
+        );
     }
 }
 
 fn is_full(facts: &Facts, disk: DiskId) -> bool {
-    facts.no_space.iter().any(|(_, place, _)| *place == format!("disk {disk}"))
+    facts
+        .no_space
+        .iter()
+        .any(|(_, place, _)| *place == format!("disk {disk}"))
 }
 
 /// Whether a full place is a disk that no write waits for.
 pub(super) fn is_left_out(config: &Config, place: &str) -> bool {
-    let mut out = config.disks.iter().filter(|(id, disk)| disk.is_out() && config.only_on(|other| other == **id).is_empty());
+    let mut out = config
+        .disks
+        .iter()
+        .filter(|(id, disk)| disk.is_out() && config.only_on(|other| other == **id).is_empty());
     out.any(|(id, _)| place == format!("disk {id}"))
 }
 
 fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
     let mut rests: Vec<Option<u64>> = Vec::new();
-    for (id, mirror) in config.mirrors.iter().filter(|(_, mirror)| !config.is_complete(mirror)) {
-        for copy in mirror.members.iter().filter(|m| matches!(m.state, MemberState::Syncing { .. })) {
-            let report = facts.resync.iter().find(|r| (r.mirror, r.disk) == (id.0, copy.disk.0));
-            rests.push(report.map(|r| (u64::from(mirror.blocks) * BLOCK).saturating_sub(r.scanned_bytes)));
+    for (id, mirror) in config
+        .mirrors
+        .iter()
+        .filter(|(_, mirror)| !config.is_complete(mirror))
+    {
+        for copy in mirror
+            .members
+            .iter()
+            .filter(|m| matches!(m.state, MemberState::Syncing { .. }))
+        {
+            let report = facts
+                .resync
+                .iter()
+                .find(|r| (r.mirror, r.disk) == (id.0, copy.disk.0));
+            rests.push(
+                report.map(|r| (u64::from(mirror.blocks) * BLOCK).saturating_sub(r.scanned_bytes)),
+            );
         }
     }
     let syncing = rests.len();
     if syncing > 0 {
         // Without the report of one node, the sum would be too low.
         let left = rests.into_iter().sum::<Option<u64>>();
-        let text = left.map_or_else(String::new, |left| format!(", {} left to compare", crate::report::size::human(left)));
+        let text = left.map_or_else(String::new, |left| {
+            format!(", {} left to compare", crate::report::size::human(left))
+        });
         let what = format!("copies being brought up to date: {syncing}{text}");
-        add("resync", Level::Warning, what, "nothing; the cluster finishes this by itself".into());
+        add(
+            "resync",
+            Level::Warning,
+            what,
+            "nothing; the cluster finishes this by itself".into(),
+        );
     }
     for (fs, nodes) in lacking(config) {
         let names = list(nodes.iter().map(|node| node_name(config, *node)));
-        let disks = if nodes.is_empty() { String::new() } else { format!(", or disks to {names} ('pulsar disk add')") };
+        let disks = if nodes.is_empty() {
+            String::new()
+        } else {
+            format!(", or disks to {names} ('pulsar disk add')")
+        };
         let what = format!("file system {fs} lacks copies, and no other node has room for them");
-        let action = format!("add a node ('pulsar token', 'pulsar join'){disks}; the cluster then makes the copies by itself");
+        let action = format!(
+            "add a node ('pulsar token', 'pulsar join'){disks}; the cluster then makes the copies \
+             by itself"
+        );
         add("copies_lacking", Level::Warning, what, action);
     }
 }
@@ -108,23 +218,38 @@ fn of_copies(config: &Config, facts: &Facts, add: Add<'_>) {
 fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'_>) {
     let mut by_action = Vec::<(String, Vec<_>)>::new();
     for id in lost {
-        let Some(mirror) = config.mirrors.get(id) else { continue };
-        let disks: Vec<DiskId> = mirror.members.iter().filter(|m| m.state == MemberState::InSync).map(|m| m.disk).collect();
+        let Some(mirror) = config.mirrors.get(id) else {
+            continue;
+        };
+        let disks: Vec<DiskId> = mirror
+            .members
+            .iter()
+            .filter(|m| m.state == MemberState::InSync)
+            .map(|m| m.disk)
+            .collect();
         let nodes = || disks.iter().filter_map(|disk| config.node_of(*disk));
         let is_up = |node: NodeId| config.nodes.get(&node).is_some_and(|n| n.up);
         let action = match nodes().find(|node| is_up(*node)) {
-            None => format!("bring back {}: the newest data is there", list(nodes().map(|n| node_name(config, n)))),
+            None => format!(
+                "bring back {}: the newest data is there",
+                list(nodes().map(|n| node_name(config, n)))
+            ),
             Some(node) if disks.iter().any(|disk| is_full(facts, *disk)) => {
-                format!("free some space on {}: the newest data is on its full disk, and is intact", node_name(config, node))
+                format!(
+                    "free some space on {}: the newest data is on its full disk, and is intact",
+                    node_name(config, node)
+                )
             }
             Some(node) if wanted_copies(config, mirror) == 1 => format!(
-                "repair {} on {}: the only copy is there; if the disk is lost, run 'pulsar fs delete {}'",
+                "repair {} on {}: the only copy is there; if the disk is lost, run 'pulsar fs \
+                 delete {}'",
                 list(disks.iter().map(ToString::to_string)),
                 node_name(config, node),
                 config.filesystems.get(&mirror.fs).map_or("", |fs| &fs.name)
             ),
             Some(node) => format!(
-                "repair {} on {name}: the newest data is there; if the disk is lost, stop pulsard on {name}, and run 'pulsar node remove {name} --accept-loss' on another node",
+                "repair {} on {name}: the newest data is there; if the disk is lost, stop pulsard \
+                 on {name}, and run 'pulsar node remove {name} --accept-loss' on another node",
                 list(disks.iter().map(ToString::to_string)),
                 name = node_name(config, node),
             ),
@@ -135,46 +260,97 @@ fn of_lost_mirrors(config: &Config, facts: &Facts, lost: &[MirrorId], add: Add<'
         }
     }
     for (action, mirrors) in by_action {
-        let which = if let [only] = &mirrors[..] { format!("mirror {only}") } else { format!("{} mirrors", mirrors.len()) };
-        add("no_current_copy", Level::Bad, format!("no current copy of {which} can be reached"), action);
+        let which = if let [only] = &mirrors[..] {
+            format!("mirror {only}")
+        } else {
+            format!("{} mirrors", mirrors.len())
+        };
+        add(
+            "no_current_copy",
+            Level::Bad,
+            format!("no current copy of {which} can be reached"),
+            action,
+        );
     }
 }
 
 fn of_filesystems(config: &Config, facts: &Facts, add: Add<'_>) {
     for fs in config.filesystems.values().filter(|f| !f.formatted) {
         let what = format!("the mkfs of file system {} did not finish", fs.name);
-        add("not_formatted", Level::Warning, what, format!("run 'pulsar mkfs {}' again", fs.name));
+        add(
+            "not_formatted",
+            Level::Warning,
+            what,
+            format!("run 'pulsar mkfs {}' again", fs.name),
+        );
     }
     for (name, space) in &facts.space {
-        let has_snapshots = config.fs_named(name).is_some_and(|(fs, _)| config.snapshots_of(fs).shown().next().is_some());
+        let has_snapshots = config
+            .fs_named(name)
+            .is_some_and(|(fs, _)| config.snapshots_of(fs).shown().next().is_some());
         if !space.is_full(has_snapshots) {
             continue;
         }
-        let remove =
-            if has_snapshots { format!("delete snapshots ('pulsar snapshot list {name}')") } else { "remove files".into() };
-        let action = match config.fs_named(name).and_then(|(fs, _)| config.limit_of(fs)) {
-            Some(None) => format!("{remove}, or add disks ('pulsar disk add') or nodes"),
-            Some(Some(_)) => format!("{remove}, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"),
-            None => format!("{remove}, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"),
+        let remove = if has_snapshots {
+            format!("delete snapshots ('pulsar snapshot list {name}')")
+        } else {
+            "remove files".into()
         };
-        add("fs_full", Level::Warning, format!("file system {name} has less than 1 % of its space left"), action);
+        let action = match config
+            .fs_named(name)
+            .and_then(|(fs, _)| config.limit_of(fs))
+        {
+            Some(None) => format!("{remove}, or add disks ('pulsar disk add') or nodes"),
+            Some(Some(_)) => format!(
+                "{remove}, raise the limit ('pulsar fs set {name} limit=SIZE'), or add disks"
+            ),
+            None => format!(
+                "{remove}, or add disks ('pulsar disk add') and run 'pulsar fs grow {name}'"
+            ),
+        };
+        add(
+            "fs_full",
+            Level::Warning,
+            format!("file system {name} has less than 1 % of its space left"),
+            action,
+        );
     }
 }
 
 fn of_domains(config: &Config, add: Add<'_>) {
     for key in BTreeSet::from_iter(config.placement.spreads.values()) {
-        let nodes = config.disks.values().map(|disk| disk.node).filter(|node| config.label_of(*node, key).is_none());
-        for name in BTreeSet::from_iter(nodes).into_iter().map(|node| node_name(config, node)) {
-            let what = format!("node {name} has no label '{key}', so file systems with spread={key} avoid its disks");
-            add("label_missing", Level::Warning, what, format!("run 'pulsar node label {name} {key}=VALUE'"));
+        let nodes = config
+            .disks
+            .values()
+            .map(|disk| disk.node)
+            .filter(|node| config.label_of(*node, key).is_none());
+        for name in BTreeSet::from_iter(nodes)
+            .into_iter()
+            .map(|node| node_name(config, node))
+        {
+            let what = format!(
+                "node {name} has no label '{key}', so file systems with spread={key} avoid its \
+                 disks"
+            );
+            add(
+                "label_missing",
+                Level::Warning,
+                what,
+                format!("run 'pulsar node label {name} {key}=VALUE'"),
+            );
         }
     }
     for (fs, key) in &config.placement.spreads {
-        let Some(info) = config.filesystems.get(fs) else { continue };
-        if config.mirrors.values().any(|mirror| mirror.fs == *fs && config.is_complete(mirror) && !config.is_spread(mirror)) {
+        let Some(info) = config.filesystems.get(fs) else {
+            continue;
+        };
+        if config.mirrors.values().any(|mirror| {
+            mirror.fs == *fs && config.is_complete(mirror) && !config.is_spread(mirror)
+        }) {
             let what = format!("file system {} has copies that share a {key}", info.name);
             let action = format!(
-                "nothing if another {key} has room: the cluster moves them; otherwise add disks there, or label more nodes"
+                "nothing if another {key} has room: the cluster moves them; otherwise add disks \
+                 there, or label more nodes"
             );
             add("copies_not_spread", Level::Warning, what, action);
         }
@@ -185,22 +361,55 @@ fn of_voters(config: &Config, add: Add<'_>) {
     let voters = config.nodes.values().filter(|n| n.voter).count();
     if config.nodes.len() == 2 {
         let what = "with two nodes, only one votes, and the cluster stops when that one fails";
-        add("no_tie_breaker", Level::Warning, what.into(), "add a third node; it needs no disk".into());
+        add(
+            "no_tie_breaker",
+            Level::Warning,
+            what.into(),
+            "add a third node; it needs no disk".into(),
+        );
     } else if config.nodes.len() >= 3 && voters < 3 {
-        let what = format!("only {voters} of {} nodes vote on the configuration", config.nodes.len());
-        add("few_voters", Level::Warning, what, "wait: nodes become voters soon after they come up".into());
+        let what = format!(
+            "only {voters} of {} nodes vote on the configuration",
+            config.nodes.len()
+        );
+        add(
+            "few_voters",
+            Level::Warning,
+            what,
+            "wait: nodes become voters soon after they come up".into(),
+        );
     }
 }
 
-/// The file systems that lack copies because there is no space for them, each with the nodes on which space would help.
+/// The file systems that lack copies because there is no space for them, each with the nodes on
+/// which space would help.
 fn lacking(config: &Config) -> BTreeMap<String, VecSet<NodeId>> {
     let mut lacking = BTreeMap::<String, VecSet<NodeId>>::new();
-    let Some(end) = config.lacking().next().map(|_| cluster::planner::mended(config)) else { return lacking };
+    let Some(end) = config
+        .lacking()
+        .next()
+        .map(|_| cluster::planner::mended(config))
+    else {
+        return lacking;
+    };
     for mirror in end.lacking().map(|id| &end.mirrors[&id]) {
-        let has_copy = |node| mirror.members.iter().any(|copy| end.stays(copy.disk) && end.node_of(copy.disk) == Some(node));
-        let takes_copies = |node: &NodeId| !end.nodes[node].leaving && !end.has_drain(Drainee::Node(*node));
-        let nodes = end.up().into_iter().filter(|node| !has_copy(*node)).filter(takes_copies);
-        lacking.entry(end.filesystems[&mirror.fs].name.clone()).or_default().extend(nodes);
+        let has_copy = |node| {
+            mirror
+                .members
+                .iter()
+                .any(|copy| end.stays(copy.disk) && end.node_of(copy.disk) == Some(node))
+        };
+        let takes_copies =
+            |node: &NodeId| !end.nodes[node].leaving && !end.has_drain(Drainee::Node(*node));
+        let nodes = end
+            .up()
+            .into_iter()
+            .filter(|node| !has_copy(*node))
+            .filter(takes_copies);
+        lacking
+            .entry(end.filesystems[&mirror.fs].name.clone())
+            .or_default()
+            .extend(nodes);
     }
     lacking
 }

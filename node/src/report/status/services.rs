@@ -58,8 +58,8 @@ pub struct MemberStatus {
     pub applied: u64,
 }
 
-/// One service, store or troupe. A store has the node of its first partition, and the state of its worst one. A troupe has those of its
-/// leader.
+/// One service, store or troupe. A store has the node of its first partition, and the state of its
+/// worst one. A troupe has those of its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
     /// The name that the administrator has given it.

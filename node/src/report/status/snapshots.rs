@@ -52,7 +52,10 @@ pub(super) fn summary(config: &Config, fs: FsId, now: u64) -> SnapshotSummary {
         lag_s: lag(own, now),
         health: Health::of(snapshots, target, own, now),
     });
-    let age_s = snapshots.shown().next_back().map(|newest| now.saturating_sub(newest.title.taken));
+    let age_s = snapshots
+        .shown()
+        .next_back()
+        .map(|newest| now.saturating_sub(newest.title.taken));
     SnapshotSummary {
         count: snapshots.shown().count() as u64,
         age_s,
@@ -60,53 +63,92 @@ pub(super) fn summary(config: &Config, fs: FsId, now: u64) -> SnapshotSummary {
         schedule: snapshots.schedule,
         paused_schedule: config.retention_of(fs).paused,
         role: snapshots.sites.role,
-        received_s: snapshots.last_whole().map(|whole| now.saturating_sub(whole.title.taken)),
+        received_s: snapshots
+            .last_whole()
+            .map(|whole| now.saturating_sub(whole.title.taken)),
     }
 }
 
 pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem>) {
-    let mut add = |code: &str, what, action| out.push(Problem { code: code.into(), level: Level::Warning, what, action });
+    let mut add = |code: &str, what, action| {
+        out.push(Problem {
+            code: code.into(),
+            level: Level::Warning,
+            what,
+            action,
+        })
+    };
     for (id, info) in &config.filesystems {
         let (name, snapshots) = (&info.name, config.snapshots_of(*id));
-        let delete = format!("delete snapshots ('pulsar snapshot list {name}' shows what each frees)");
+        let delete =
+            format!("delete snapshots ('pulsar snapshot list {name}' shows what each frees)");
         let behind = match schedule::lateness(snapshots, facts.now_s) {
             _ if snapshots.schedule.is_none() || snapshots.sites.is_read_only() => None,
-            _ if facts.space.get(name).is_some_and(super::SpaceUse::is_short) => {
-                Some(("less than 5 % of its space is free".into(), format!("{delete}, or add space")))
+            _ if facts.space.get(name).is_some_and(super::SpaceUse::is_short) => Some((
+                "less than 5 % of its space is free".into(),
+                format!("{delete}, or add space"),
+            )),
+            _ if snapshots.shown().count() >= SNAPSHOTS_MAX => {
+                Some((format!("it has {SNAPSHOTS_MAX} already"), delete))
             }
-            _ if snapshots.shown().count() >= SNAPSHOTS_MAX => Some((format!("it has {SNAPSHOTS_MAX} already"), delete)),
             late => late.map(|age| {
-                (format!("the last one is {} old", duration(age)), "'pulsar events' on the first node says why".into())
+                (
+                    format!("the last one is {} old", duration(age)),
+                    "'pulsar events' on the first node says why".into(),
+                )
             }),
         };
         if let Some((why, action)) = behind {
-            add("snapshots_paused", format!("file system {name} gets no scheduled snapshots: {why}"), action);
+            add(
+                "snapshots_paused",
+                format!("file system {name} gets no scheduled snapshots: {why}"),
+                action,
+            );
         }
         for (target, replica) in &snapshots.replicas {
-            let (health, lag) = (Health::of(snapshots, target, replica, facts.now_s), duration(lag(replica, facts.now_s)));
-            let age = if replica.last.is_some() { "is behind by" } else { "has not been complete for" };
+            let (health, lag) = (
+                Health::of(snapshots, target, replica, facts.now_s),
+                duration(lag(replica, facts.now_s)),
+            );
+            let age = if replica.last.is_some() {
+                "is behind by"
+            } else {
+                "has not been complete for"
+            };
             let (what, action) = match health.state {
                 ReplicaState::New | ReplicaState::Whole => continue,
                 ReplicaState::Degraded => (
                     format!("is degraded: {}", health.lacking().unwrap_or_default()),
                     format!(
-                        "'pulsar replicate verify {name}' names the files, and --repair sends them; --exclude leaves out what the target refuses"
+                        "'pulsar replicate verify {name}' names the files, and --repair sends \
+                         them; --exclude leaves out what the target refuses"
                     ),
                 ),
-                ReplicaState::Late => {
-                    (format!("is late, and {age} {lag}"), "check the way to the other site, or choose a longer interval".into())
-                }
+                ReplicaState::Late => (
+                    format!("is late, and {age} {lag}"),
+                    "check the way to the other site, or choose a longer interval".into(),
+                ),
                 ReplicaState::Failing => {
                     let why = replica.failure.stopped_by.as_deref().unwrap_or_default();
                     let action = if why.contains(PROMOTED) {
-                        format!("the other site has taken over; stop the programs here, and run 'pulsar replicate demote {name}'")
+                        format!(
+                            "the other site has taken over; stop the programs here, and run \
+                             'pulsar replicate demote {name}'"
+                        )
                     } else {
-                        format!("check the other site, and the way to it; 'pulsar replicate run {name}' tries again")
+                        format!(
+                            "check the other site, and the way to it; 'pulsar replicate run \
+                             {name}' tries again"
+                        )
                     };
                     (format!("{FAILING} {age} {lag}: {why}"), action)
                 }
             };
-            add("replica_lags", format!("the copy of {name} at {target} {what}"), action);
+            add(
+                "replica_lags",
+                format!("the copy of {name} at {target} {what}"),
+                action,
+            );
         }
     }
 }
@@ -114,9 +156,13 @@ pub(super) fn add_problems(config: &Config, facts: &Facts, out: &mut Vec<Problem
 impl Problem {
     /// Drops the reason for which a replication fails, because that can name files.
     pub fn hide_names(&mut self) {
-        let failing = self.what.find(FAILING).filter(|_| self.code == "replica_lags");
+        let failing = self
+            .what
+            .find(FAILING)
+            .filter(|_| self.code == "replica_lags");
         if let Some(end) = failing.and_then(|at| Some(at + self.what[at..].find(": ")?)) {
-            self.what.replace_range(end.., "; 'pulsar replicate status' as root says why");
+            self.what
+                .replace_range(end.., "; 'pulsar replicate status' as root says why");
         }
     }
 }
@@ -130,13 +176,43 @@ mod tests {
     #[test]
     fn lagging_copies_and_paused_schedules_warn() {
         let mut config = three();
-        let (id, name) = config.filesystems.iter().map(|(id, fs)| (*id, fs.name.clone())).next().unwrap();
+        let (id, name) = config
+            .filesystems
+            .iter()
+            .map(|(id, fs)| (*id, fs.name.clone()))
+            .next()
+            .unwrap();
         let own = config.snapshots.entry(id).or_default();
-        own.schedule = Some(Schedule { hourly: 1, ..Schedule::default() });
-        own.replicas.insert("b2".into(), Replica { every: 60, added: 1000, ..Replica::default() });
+        own.schedule = Some(Schedule {
+            hourly: 1,
+            ..Schedule::default()
+        });
+        own.replicas.insert(
+            "b2".into(),
+            Replica {
+                every: 60,
+                added: 1000,
+                ..Replica::default()
+            },
+        );
         let codes = |now_s, used_bytes| {
-            let space = [(name.clone(), SpaceUse { size_bytes: 1000, used_bytes })].into();
-            let problems = assess(&view(config.clone()), &Facts { now_s, space, ..facts() }).problems;
+            let space = [(
+                name.clone(),
+                SpaceUse {
+                    size_bytes: 1000,
+                    used_bytes,
+                },
+            )]
+            .into();
+            let problems = assess(
+                &view(config.clone()),
+                &Facts {
+                    now_s,
+                    space,
+                    ..facts()
+                },
+            )
+            .problems;
             Vec::from_iter(problems.into_iter().map(|problem| problem.code))
         };
         assert!(codes(1180, 950).is_empty());
@@ -146,17 +222,40 @@ mod tests {
     #[test]
     fn the_first_failure_warns() {
         let mut config = three();
-        let failure = ReplicaFailure { has_gaps: false, stopped_by: Some("no route".into()) };
+        let failure = ReplicaFailure {
+            has_gaps: false,
+            stopped_by: Some("no route".into()),
+        };
         let id = *config.filesystems.keys().next().unwrap();
-        let replica = Replica { every: 86_400, added: 1000, failure, ..Replica::default() };
-        config.snapshots.entry(id).or_default().replicas.insert("b2".into(), replica);
-        let mut problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
+        let replica = Replica {
+            every: 86_400,
+            added: 1000,
+            failure,
+            ..Replica::default()
+        };
+        config
+            .snapshots
+            .entry(id)
+            .or_default()
+            .replicas
+            .insert("b2".into(), replica);
+        let mut problems = assess(
+            &view(config),
+            &Facts {
+                now_s: 1000,
+                ..facts()
+            },
+        )
+        .problems;
         assert!(
             matches!(&problems[..], [only] if only.what.contains("failing") && only.what.contains("no route")),
             "{problems:?}"
         );
         problems[0].hide_names();
-        assert!(problems[0].what.contains("failing") && !problems[0].what.contains("no route"), "{problems:?}");
+        assert!(
+            problems[0].what.contains("failing") && !problems[0].what.contains("no route"),
+            "{problems:?}"
+        );
     }
 
     #[test]
@@ -165,12 +264,30 @@ mod tests {
         let replica = Replica {
             every: 60,
             added: 1000,
-            failure: ReplicaFailure { has_gaps: true, stopped_by: None },
+            failure: ReplicaFailure {
+                has_gaps: true,
+                stopped_by: None,
+            },
             ..Replica::default()
         };
         let id = *config.filesystems.keys().next().unwrap();
-        config.snapshots.entry(id).or_default().replicas.insert("b2".into(), replica);
-        let problems = assess(&view(config), &Facts { now_s: 1000, ..facts() }).problems;
-        assert!(matches!(&problems[..], [only] if only.what.contains("lacks files")), "{problems:?}");
+        config
+            .snapshots
+            .entry(id)
+            .or_default()
+            .replicas
+            .insert("b2".into(), replica);
+        let problems = assess(
+            &view(config),
+            &Facts {
+                now_s: 1000,
+                ..facts()
+            },
+        )
+        .problems;
+        assert!(
+            matches!(&problems[..], [only] if only.what.contains("lacks files")),
+            "{problems:?}"
+        );
     }
 }

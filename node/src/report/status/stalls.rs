@@ -1,13 +1,15 @@
-//! Finds stalls in samples of a node's unfinished work. A stall is a wait that has made no progress for 10 s.
+//! Finds stalls in samples of a node's unfinished work. A stall is a wait that has made no progress
+//! for 10 s.
 //!
 //! A wait makes progress in these ways:
 //! - It takes a step of its own.
-//! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work does not count, so a busy node
-//!   hides no hang.
-//! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves bytes for this node.
+//! - It waits for disks, and older work on its node ends. That work was ahead of it. Newer work
+//!   does not count, so a busy node hides no hang.
+//! - It waits for disks, and one of them *creeps*: no reply comes, but that disk or its link moves
+//!   bytes for this node.
 //! - It waits for space in the pool, and some node zeroes vacated areas.
-//! - It waits for other work, and some node has a long wait that advances. It may be waiting for that one. That excuses no late
-//!   mirror while a write of this node has stalled on a disk.
+//! - It waits for other work, and some node has a long wait that advances. It may be waiting for
+//!   that one. That excuses no late mirror while a write of this node has stalled on a disk.
 //!
 //! Excludes: taking the samples (`stalls` of the node).
 
@@ -25,11 +27,14 @@ pub const STALL: Duration = Duration::from_secs(10);
 const LONG: Duration = Duration::from_secs(2);
 /// A wait without a step for this long can make the check of a service fail.
 const HELD_UP: Duration = Duration::from_secs(1);
-/// How long slow work still counts after its end. The next wait in a chain must become `LONG`, and other nodes must hear of it.
+/// How long slow work still counts after its end. The next wait in a chain must become `LONG`, and
+/// other nodes must hear of it.
 const LINGER: Duration = Duration::from_secs(6);
-/// Slow work that begins this much later than a wait is not its cause. So endless congestion hides no hang.
+/// Slow work that begins this much later than a wait is not its cause. So endless congestion hides
+/// no hang.
 const CHAIN_MAX: Duration = Duration::from_secs(60);
-/// A disk can creep once it has not replied for this long. Its strides are reported later than its replies.
+/// A disk can creep once it has not replied for this long. Its strides are reported later than its
+/// replies.
 const QUIET: Duration = Duration::from_secs(3);
 /// The maximum number of stalls that a node reports.
 const STALLS_MAX: usize = 6;
@@ -84,7 +89,8 @@ pub struct Wait {
 pub struct Motion {
     /// The writes that the disk has made durable.
     pub replies: u64,
-    /// Grows while the disk works on the node's writes, and while a slow link carries bytes between them.
+    /// Grows while the disk works on the node's writes, and while a slow link carries bytes between
+    /// them.
     pub strides: u64,
 }
 
@@ -135,7 +141,8 @@ pub struct Watch {
     /// The last sample of each disk, with the time of its last reply.
     disks: VecMap<DiskId, (Motion, Instant)>,
     cleared: u64,
-    /// When `cleared` last grew. A call leaves its wait for the pool to search again, so a sample may miss that wait.
+    /// When `cleared` last grew. A call leaves its wait for the pool to search again, so a sample
+    /// may miss that wait.
     cleared_at: Option<Instant>,
 }
 
@@ -146,17 +153,34 @@ fn waits_for_disks(on: Awaited) -> bool {
 impl Watch {
     /// Takes the next sample.
     pub fn observe(&mut self, now: Instant, sample: Sample) {
-        let (before, creeping) = (std::mem::take(&mut self.records), self.creeping(now, sample.disks));
+        let (before, creeping) = (
+            std::mem::take(&mut self.records),
+            self.creeping(now, sample.disks),
+        );
         self.places = sample.places;
         if std::mem::replace(&mut self.cleared, sample.cleared) < sample.cleared {
             self.cleared_at = Some(now);
         }
-        for (waiter, wait) in sample.waits.into_iter().filter(|(_, wait)| wait.on != Awaited::Cause(Cause::Lock)) {
-            let new = Record { wait, began: now, stepped: now, achieved: now, advanced: now };
+        for (waiter, wait) in sample
+            .waits
+            .into_iter()
+            .filter(|(_, wait)| wait.on != Awaited::Cause(Cause::Lock))
+        {
+            let new = Record {
+                wait,
+                began: now,
+                stepped: now,
+                achieved: now,
+                advanced: now,
+            };
             let mut record = before.get(&waiter).copied().unwrap_or(new);
             let came_nearer = match wait.on {
                 Awaited::Cause(Cause::Pool) => self.cleared_at.filter(|at| *at > record.achieved),
-                on => (waits_for_disks(on) && sample.oldest_done.is_some_and(|began| began <= record.stepped)).then_some(now),
+                on => (waits_for_disks(on)
+                    && sample
+                        .oldest_done
+                        .is_some_and(|began| began <= record.stepped))
+                .then_some(now),
             };
             let creeps = match waiter {
                 Waiter::DiskWrites(disk) => creeping.contains(&disk),
@@ -164,7 +188,10 @@ impl Watch {
                 _ => waits_for_disks(wait.on) && !creeping.is_empty(),
             };
             if wait.steps != record.wait.steps {
-                record = Record { began: record.began, ..new };
+                record = Record {
+                    began: record.began,
+                    ..new
+                };
             } else if let Some(at) = came_nearer {
                 (record.achieved, record.advanced) = (at, record.advanced.max(at));
             } else if creeps && now.since(record.achieved) < CHAIN_MAX {
@@ -172,15 +199,31 @@ impl Watch {
             }
             self.records.insert(waiter, Record { wait, ..record });
         }
-        // A call can wait for these. The other waiters never end on a busy node, although nothing is slow.
+        // A call can wait for these. The other waiters never end on a busy node, although nothing
+        // is slow.
         let may_hold_up = |waiter: &Waiter| matches!(waiter, Waiter::Call(..) | Waiter::Recovery);
-        let is_slow =
-            |record: &Record| record.advanced.since(record.began) >= LONG && now.since(record.advanced) < STALL - LINGER;
-        let slow = self.records.iter().filter(|(waiter, record)| may_hold_up(waiter) && is_slow(record));
-        self.slow.extend(slow.map(|(_, record)| record.began).min().map(|began| (now, began)));
-        self.slow.retain(|(sampled, _)| now.since(*sampled) < LINGER);
-        // All work waits for a recovery, so the time of a slow one must not count against that work afterwards.
-        if let Some(advanced) = self.records.get(&Waiter::Recovery).filter(|record| is_slow(record)).map(|record| record.advanced)
+        let is_slow = |record: &Record| {
+            record.advanced.since(record.began) >= LONG
+                && now.since(record.advanced) < STALL - LINGER
+        };
+        let slow = self
+            .records
+            .iter()
+            .filter(|(waiter, record)| may_hold_up(waiter) && is_slow(record));
+        self.slow.extend(
+            slow.map(|(_, record)| record.began)
+                .min()
+                .map(|began| (now, began)),
+        );
+        self.slow
+            .retain(|(sampled, _)| now.since(*sampled) < LINGER);
+        // All work waits for a recovery, so the time of a slow one must not count against that work
+        // afterwards.
+        if let Some(advanced) = self
+            .records
+            .get(&Waiter::Recovery)
+            .filter(|record| is_slow(record))
+            .map(|record| record.advanced)
         {
             let behind = self.records.range_mut(Waiter::Recovery..);
             behind.for_each(|(_, record)| record.advanced = record.advanced.max(advanced));
@@ -191,9 +234,14 @@ impl Watch {
     fn creeping(&mut self, now: Instant, disks: VecMap<DiskId, Motion>) -> VecSet<DiskId> {
         let (before, mut creeping) = (std::mem::take(&mut self.disks), VecSet::new());
         for (disk, motion) in disks {
-            let (last, replied) =
-                before.get(&disk).copied().filter(|(last, _)| last.replies == motion.replies).unwrap_or((motion, now));
-            creeping.extend((motion.strides > last.strides && now.since(replied) >= QUIET).then_some(disk));
+            let (last, replied) = before
+                .get(&disk)
+                .copied()
+                .filter(|(last, _)| last.replies == motion.replies)
+                .unwrap_or((motion, now));
+            creeping.extend(
+                (motion.strides > last.strides && now.since(replied) >= QUIET).then_some(disk),
+            );
             self.disks.insert(disk, (motion, replied));
         }
         creeping
@@ -204,28 +252,55 @@ impl Watch {
         self.slow.iter().map(|(_, began)| now.since(*began)).max()
     }
 
-    /// For how long work on a file system has made no step, because of a disk or another node. `None` for less than a moment.
+    /// For how long work on a file system has made no step, because of a disk or another node.
+    /// `None` for less than a moment.
     pub fn held_up(&self, now: Instant, config: &Config, fs: FsId) -> Option<Duration> {
         let concerns = |waiter: &Waiter, on| match waiter {
             Waiter::DiskWrites(disk) => {
-                let mut copies = config.mirrors.values().filter(|info| info.fs == fs).flat_map(|info| &info.members);
-                copies.any(|copy| copy.disk == *disk && !matches!(copy.state, MemberState::Stale { .. }))
+                let mut copies = config
+                    .mirrors
+                    .values()
+                    .filter(|info| info.fs == fs)
+                    .flat_map(|info| &info.members);
+                copies.any(|copy| {
+                    copy.disk == *disk && !matches!(copy.state, MemberState::Stale { .. })
+                })
             }
-            Waiter::MirrorWrites(mirror) => config.mirrors.get(mirror).is_some_and(|info| info.fs == fs),
+            Waiter::MirrorWrites(mirror) => {
+                config.mirrors.get(mirror).is_some_and(|info| info.fs == fs)
+            }
             Waiter::Call(number, _) => {
-                on != Awaited::Cause(Cause::Unnamed) && self.places.get(number).is_none_or(|own| *own == fs)
+                on != Awaited::Cause(Cause::Unnamed)
+                    && self.places.get(number).is_none_or(|own| *own == fs)
             }
             _ => false,
         };
-        let late = self.records.iter().filter(|(_, record)| now.since(record.stepped) >= HELD_UP);
-        late.filter(|(waiter, record)| concerns(waiter, record.wait.on)).map(|(_, record)| now.since(record.stepped)).max()
+        let late = self
+            .records
+            .iter()
+            .filter(|(_, record)| now.since(record.stepped) >= HELD_UP);
+        late.filter(|(waiter, record)| concerns(waiter, record.wait.on))
+            .map(|(_, record)| now.since(record.stepped))
+            .max()
     }
 
     /// The tokens that calls have waited for so long that the node should ask who holds them.
     pub fn missed_tokens(&self, now: Instant) -> Vec<ObjectId> {
-        let late = self.records.values().filter(|record| now.since(record.advanced) >= STALL / 2);
-        let token = |record: &Record| if let Awaited::Cause(Cause::Token(object)) = record.wait.on { Some(object) } else { None };
-        BTreeSet::from_iter(late.filter_map(token)).into_iter().take(STALLS_MAX * 10).collect()
+        let late = self
+            .records
+            .values()
+            .filter(|record| now.since(record.advanced) >= STALL / 2);
+        let token = |record: &Record| {
+            if let Awaited::Cause(Cause::Token(object)) = record.wait.on {
+                Some(object)
+            } else {
+                None
+            }
+        };
+        BTreeSet::from_iter(late.filter_map(token))
+            .into_iter()
+            .take(STALLS_MAX * 10)
+            .collect()
     }
 
     /// Lists the stalls. `slow_elsewhere` is the greatest `slow_for` of the other nodes.
@@ -240,19 +315,32 @@ impl Watch {
         };
         let stall = |(waiter, record): (&Waiter, &Record), slow: Option<Duration>| {
             let (waiter, on, idle) = (*waiter, record.wait.on, now.since(record.advanced));
-            let is_held_up = waits_for_work(waiter, on) && slow.is_some_and(|slow| idle <= slow + CHAIN_MAX);
+            let is_held_up =
+                waits_for_work(waiter, on) && slow.is_some_and(|slow| idle <= slow + CHAIN_MAX);
             (idle >= STALL && !is_held_up).then_some(Stall { waiter, on, idle })
         };
-        let has_hung_disk = self.records.iter().any(|it| matches!(it.0, Waiter::DiskWrites(_)) && stall(it, slow).is_some());
-        let excuse =
-            |record: &Record| slow.filter(|_| !(has_hung_disk && matches!(record.wait.on, Awaited::Cause(Cause::Mirror(_)))));
-        self.records.iter().filter_map(|it| stall(it, excuse(it.1))).collect()
+        let has_hung_disk = self
+            .records
+            .iter()
+            .any(|it| matches!(it.0, Waiter::DiskWrites(_)) && stall(it, slow).is_some());
+        let excuse = |record: &Record| {
+            slow.filter(|_| {
+                !(has_hung_disk && matches!(record.wait.on, Awaited::Cause(Cause::Mirror(_))))
+            })
+        };
+        self.records
+            .iter()
+            .filter_map(|it| stall(it, excuse(it.1)))
+            .collect()
     }
 }
 
-/// Adds the stalls of all nodes to a report. The answer about writes cannot stay "yes" beside a call that hangs.
+/// Adds the stalls of all nodes to a report. The answer about writes cannot stay "yes" beside a
+/// call that hangs.
 pub(super) fn report(status: &mut Status, stalls: &[Problem]) {
-    if status.writes_accepted.level < Level::Bad && stalls.iter().any(|stall| stall.level == Level::Bad) {
+    if status.writes_accepted.level < Level::Bad
+        && stalls.iter().any(|stall| stall.level == Level::Bad)
+    {
         status.writes_accepted = answer(Level::Bad, "not all: some work has stalled");
     }
     status.problems.extend_from_slice(stalls);
@@ -268,10 +356,12 @@ pub struct Names<'a> {
     pub holders: &'a [(ObjectId, NodeId)],
 }
 
-const CHECK_PATH: &str = "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
-const AWAIT_SPACE: &str =
-    "mend the other problems first; if there is none, wait until copies have vacated the space, or remove files";
-const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of 'pulsar doctor', and restart pulsard on the nodes named here";
+const CHECK_PATH: &str =
+    "check the network between these nodes, and the disk ('pulsar top' and the kernel log there)";
+const AWAIT_SPACE: &str = "mend the other problems first; if there is none, wait until copies \
+                           have vacated the space, or remove files";
+const FOLLOW_CHAIN: &str = "mend the other problems first; if there is none, save the report of \
+                            'pulsar doctor', and restart pulsard on the nodes named here";
 
 impl Names<'_> {
     /// Describes the stalls, causes first. Calls that wait for the same thing share a problem.
@@ -280,21 +370,30 @@ impl Names<'_> {
         for stall in stalls {
             let awaited = self.awaited(stall);
             let is_call = |stall: &Stall| matches!(stall.waiter, Waiter::Call(..));
-            match groups.iter().position(|(known, first, _)| *known == awaited && is_call(first) == is_call(stall)) {
+            match groups
+                .iter()
+                .position(|(known, first, _)| *known == awaited && is_call(first) == is_call(stall))
+            {
                 Some(at) => groups[at].2 += usize::from(is_call(stall)),
                 None if groups.len() < STALLS_MAX => groups.push((awaited, *stall, 0)),
                 None => {}
             }
         }
-        groups.into_iter().map(|(awaited, stall, more)| self.problem(&stall, &awaited, more)).collect()
+        groups
+            .into_iter()
+            .map(|(awaited, stall, more)| self.problem(&stall, &awaited, more))
+            .collect()
     }
 
     fn advice_for_call(&self, on: Awaited) -> &'static str {
         let is_moving = !self.config.placement.moves.is_empty();
         match on {
             Awaited::Cause(Cause::Pool) => AWAIT_SPACE,
-            // A move can slow the links so much that the searches between the waits take most of the time.
-            Awaited::Cause(Cause::Space | Cause::Mirror(_) | Cause::Token(ObjectId::Region(..))) if is_moving => AWAIT_SPACE,
+            // A move can slow the links so much that the searches between the waits take most of
+            // the time.
+            Awaited::Cause(
+                Cause::Space | Cause::Mirror(_) | Cause::Token(ObjectId::Region(..)),
+            ) if is_moving => AWAIT_SPACE,
             Awaited::Cause(Cause::Mirror(_)) => CHECK_PATH,
             _ => FOLLOW_CHAIN,
         }
@@ -303,56 +402,114 @@ impl Names<'_> {
     fn problem(&self, stall: &Stall, awaited: &str, more: usize) -> Problem {
         let (subject, level, action) = match stall.waiter {
             Waiter::Threads => ("a request of the kernel".into(), Level::Bad, FOLLOW_CHAIN),
-            Waiter::Question(_) => ("the status".into(), Level::Warning, "run 'pulsar status' there, and check the network"),
-            Waiter::Recovery => (format!("the recovery of epoch {}", self.config.epoch.0), Level::Bad, FOLLOW_CHAIN),
+            Waiter::Question(_) => (
+                "the status".into(),
+                Level::Warning,
+                "run 'pulsar status' there, and check the network",
+            ),
+            Waiter::Recovery => (
+                format!("the recovery of epoch {}", self.config.epoch.0),
+                Level::Bad,
+                FOLLOW_CHAIN,
+            ),
             Waiter::DiskWrites(_) => ("a write".into(), Level::Bad, CHECK_PATH),
             Waiter::MirrorWrites(_) => ("a write".into(), Level::Bad, FOLLOW_CHAIN),
-            Waiter::Call(_, name) => (format!("the call '{name}'"), Level::Bad, self.advice_for_call(stall.on)),
+            Waiter::Call(_, name) => (
+                format!("the call '{name}'"),
+                Level::Bad,
+                self.advice_for_call(stall.on),
+            ),
             Waiter::Resync => ("the resync".into(), Level::Warning, CHECK_PATH),
-            Waiter::Zeroing => ("the zeroing of vacated space".into(), Level::Warning, FOLLOW_CHAIN),
+            Waiter::Zeroing => (
+                "the zeroing of vacated space".into(),
+                Level::Warning,
+                FOLLOW_CHAIN,
+            ),
         };
         let (node, seconds) = (node_name(self.config, self.me), stall.idle.as_secs());
-        let more = if more > 0 { format!(" (and {more} more)") } else { String::new() };
-        let what = format!("on node {node}, {subject}{more} has made no progress for {seconds} s: it waits for {awaited}");
-        Problem { code: "stalled".into(), level, what, action: action.into() }
+        let more = if more > 0 {
+            format!(" (and {more} more)")
+        } else {
+            String::new()
+        };
+        let what = format!(
+            "on node {node}, {subject}{more} has made no progress for {seconds} s: it waits for \
+             {awaited}"
+        );
+        Problem {
+            code: "stalled".into(),
+            level,
+            what,
+            action: action.into(),
+        }
     }
 
     fn awaited(&self, stall: &Stall) -> String {
         match (stall.waiter, stall.on) {
-            (Waiter::Question(node), _) => format!("an answer of node {}", node_name(self.config, node)),
+            (Waiter::Question(node), _) => {
+                format!("an answer of node {}", node_name(self.config, node))
+            }
             (Waiter::DiskWrites(disk), _) => self.disk(disk),
             (Waiter::MirrorWrites(mirror), _)
-            | (_, Awaited::Copies(mirror) | Awaited::Cause(Cause::Read(mirror) | Cause::Mirror(mirror))) => {
-                let copies = self.config.mirrors.get(&mirror).into_iter().flat_map(|info| &info.members);
-                list(copies.filter(|copy| copy.state == MemberState::InSync).map(|copy| self.disk(copy.disk)))
+            | (
+                _,
+                Awaited::Copies(mirror)
+                | Awaited::Cause(Cause::Read(mirror) | Cause::Mirror(mirror)),
+            ) => {
+                let copies = self
+                    .config
+                    .mirrors
+                    .get(&mirror)
+                    .into_iter()
+                    .flat_map(|info| &info.members);
+                list(
+                    copies
+                        .filter(|copy| copy.state == MemberState::InSync)
+                        .map(|copy| self.disk(copy.disk)),
+                )
             }
             (Waiter::Zeroing, _) => "a disk of this node".into(),
             (_, Awaited::Layer(layer)) => format!("the layer '{}' of this node", layer_name(layer)),
-            (_, Awaited::Others(layer)) => format!("the layer '{}' of other nodes", layer_name(layer)),
-            (_, Awaited::Cause(Cause::Cluster)) => "the majority, or the recovery of the epoch".into(),
+            (_, Awaited::Others(layer)) => {
+                format!("the layer '{}' of other nodes", layer_name(layer))
+            }
+            (_, Awaited::Cause(Cause::Cluster)) => {
+                "the majority, or the recovery of the epoch".into()
+            }
             (_, Awaited::Cause(Cause::Token(object))) => self.token(object),
             (_, Awaited::Cause(Cause::Writes)) => "the writes of this node".into(),
             (_, Awaited::Cause(Cause::Space)) => "the allocation of free blocks".into(),
             (_, Awaited::Cause(Cause::Pool)) => "the space that copies are vacating".into(),
             (_, Awaited::Cause(Cause::Promise)) => "the end of a trim".into(),
             (_, Awaited::Cause(Cause::Notice)) => "the other nodes' answers".into(),
-            (_, Awaited::Cause(Cause::Unnamed | Cause::Lock) | Awaited::Itself) => "other work of this node's daemon".into(),
+            (_, Awaited::Cause(Cause::Unnamed | Cause::Lock) | Awaited::Itself) => {
+                "other work of this node's daemon".into()
+            }
         }
     }
 
     fn disk(&self, disk: DiskId) -> String {
-        let node = self.config.node_of(disk).map_or_else(|| "?".into(), |node| node_name(self.config, node));
+        let node = self
+            .config
+            .node_of(disk)
+            .map_or_else(|| "?".into(), |node| node_name(self.config, node));
         format!("disk {disk} on node {node}")
     }
 
     fn token(&self, object: ObjectId) -> String {
         let what = match object {
             ObjectId::Inode(number) => format!("inode {number}"),
-            ObjectId::Region(mirror, region) => format!("region {region} of mirror {}", MirrorId(mirror)),
+            ObjectId::Region(mirror, region) => {
+                format!("region {region} of mirror {}", MirrorId(mirror))
+            }
             ObjectId::Rename(_) => "the right to move directories".into(),
             ObjectId::Task(..) => "the right to run a task".into(),
         };
-        let holders = self.holders.iter().filter(|(held, _)| *held == object).map(|(_, node)| node_name(self.config, *node));
+        let holders = self
+            .holders
+            .iter()
+            .filter(|(held, _)| *held == object)
+            .map(|(_, node)| node_name(self.config, *node));
         match (holders.clone().count(), list(holders)) {
             (0, _) => format!("the token of {what}"),
             (1, name) => format!("the token of {what}, which node {name} holds"),
@@ -373,14 +530,24 @@ mod tests {
     }
 
     fn call(number: u64, cause: Cause, steps: u64) -> (Waiter, Wait) {
-        (Waiter::Call(number, "fsync"), Wait { on: Awaited::Cause(cause), steps })
+        (
+            Waiter::Call(number, "fsync"),
+            Wait {
+                on: Awaited::Cause(cause),
+                steps,
+            },
+        )
     }
 
     /// Takes a sample each second for five minutes. Returns the second of the first stall.
     fn first_stall(sample: impl Fn(u64) -> (Vec<(Waiter, Wait)>, Option<u64>)) -> Option<u64> {
         first_stall_of(|second| {
             let (waits, oldest_done) = sample(second);
-            Sample { waits: waits.into_iter().collect(), oldest_done: oldest_done.map(at), ..Sample::default() }
+            Sample {
+                waits: waits.into_iter().collect(),
+                oldest_done: oldest_done.map(at),
+                ..Sample::default()
+            }
         })
     }
 
@@ -405,31 +572,70 @@ mod tests {
             Cause::Promise,
             Cause::Pool,
         ] {
-            assert_eq!(first_stall(|_| (vec![call(1, cause, 0)], None)), Some(10), "{cause:?}");
+            assert_eq!(
+                first_stall(|_| (vec![call(1, cause, 0)], None)),
+                Some(10),
+                "{cause:?}"
+            );
         }
         assert_eq!(first_stall(|_| (vec![call(1, Cause::Lock, 0)], None)), None);
     }
 
     #[test]
     fn slow_progress_is_no_stall() {
-        assert_eq!(first_stall(|second| (vec![call(1, Cause::Unnamed, second / 9)], None)), None);
+        assert_eq!(
+            first_stall(|second| (vec![call(1, Cause::Unnamed, second / 9)], None)),
+            None
+        );
         let behind_a_flush = vec![call(1, Cause::Writes, 0), call(2, Cause::Token(FILE), 0)];
-        assert_eq!(first_stall(|second| (behind_a_flush.clone(), (second % 8 == 0).then_some(0))), None);
+        assert_eq!(
+            first_stall(|second| (behind_a_flush.clone(), (second % 8 == 0).then_some(0))),
+            None
+        );
     }
 
     #[test]
     fn a_busy_node_hides_no_hang() {
         for cause in [Cause::Writes, Cause::Token(FILE)] {
-            let writes = |steps| (Waiter::DiskWrites(DiskId(1)), Wait { on: Awaited::Itself, steps });
-            let busy = |second| (vec![call(0, cause, 0), call(1 + second, Cause::Writes, 0), writes(second)], Some(second));
+            let writes = |steps| {
+                (
+                    Waiter::DiskWrites(DiskId(1)),
+                    Wait {
+                        on: Awaited::Itself,
+                        steps,
+                    },
+                )
+            };
+            let busy = |second| {
+                (
+                    vec![
+                        call(0, cause, 0),
+                        call(1 + second, Cause::Writes, 0),
+                        writes(second),
+                    ],
+                    Some(second),
+                )
+            };
             assert_eq!(first_stall(busy), Some(10), "{cause:?}");
         }
     }
 
     #[test]
     fn endless_congestion_hides_no_hang() {
-        let congested = |second| (vec![call(0, Cause::Token(FILE), 0), call(1 + second / 5, Cause::Writes, 0)], Some(0));
-        assert!(first_stall(congested).is_some_and(|second| (60..80).contains(&second)), "{:?}", first_stall(congested));
+        let congested = |second| {
+            (
+                vec![
+                    call(0, Cause::Token(FILE), 0),
+                    call(1 + second / 5, Cause::Writes, 0),
+                ],
+                Some(0),
+            )
+        };
+        assert!(
+            first_stall(congested).is_some_and(|second| (60..80).contains(&second)),
+            "{:?}",
+            first_stall(congested)
+        );
     }
 
     /// The first disk has this motion, and the waiter takes no step.
@@ -443,21 +649,63 @@ mod tests {
 
     #[test]
     fn a_creeping_disk_excuses_one_minute() {
-        let writes = |disk| (Waiter::DiskWrites(DiskId(disk)), Wait { on: Awaited::Itself, steps: 0 });
+        let writes = |disk| {
+            (
+                Waiter::DiskWrites(DiskId(disk)),
+                Wait {
+                    on: Awaited::Itself,
+                    steps: 0,
+                },
+            )
+        };
         for waiter in [writes(1), call(1, Cause::Writes, 0)] {
-            assert_eq!(first_stall_beside(waiter, |second| Motion { replies: 0, strides: second }), Some(69));
-            assert_eq!(first_stall_beside(waiter, |second| Motion { replies: 0, strides: second.min(20) }), Some(30));
-            assert_eq!(first_stall_beside(waiter, |second| Motion { replies: second, strides: second }), Some(10));
+            assert_eq!(
+                first_stall_beside(waiter, |second| Motion {
+                    replies: 0,
+                    strides: second
+                }),
+                Some(69)
+            );
+            assert_eq!(
+                first_stall_beside(waiter, |second| Motion {
+                    replies: 0,
+                    strides: second.min(20)
+                }),
+                Some(30)
+            );
+            assert_eq!(
+                first_stall_beside(waiter, |second| Motion {
+                    replies: second,
+                    strides: second
+                }),
+                Some(10)
+            );
         }
-        assert_eq!(first_stall_beside(writes(2), |second| Motion { replies: 0, strides: second }), Some(10));
+        assert_eq!(
+            first_stall_beside(writes(2), |second| Motion {
+                replies: 0,
+                strides: second
+            }),
+            Some(10)
+        );
     }
 
     /// The seconds of one minute in which the only call has stalled.
-    fn stalled_beside_zeroing(cause: impl Fn(u64) -> Cause, cleared: impl Fn(u64) -> u64) -> Vec<u64> {
+    fn stalled_beside_zeroing(
+        cause: impl Fn(u64) -> Cause,
+        cleared: impl Fn(u64) -> u64,
+    ) -> Vec<u64> {
         let mut watch = Watch::default();
         let has_stalled = |&second: &u64| {
             let waits = [call(1, cause(second), 0)].into();
-            watch.observe(at(second), Sample { waits, cleared: cleared(second), ..Sample::default() });
+            watch.observe(
+                at(second),
+                Sample {
+                    waits,
+                    cleared: cleared(second),
+                    ..Sample::default()
+                },
+            );
             !watch.stalls(at(second), None).is_empty()
         };
         (0..60).filter(has_stalled).collect()
@@ -465,8 +713,16 @@ mod tests {
 
     #[test]
     fn zeroing_excuses_only_waits_for_the_pool() {
-        for (cause, stalled) in [(Cause::Pool, 0..0), (Cause::Space, 10..60), (Cause::Token(FILE), 10..60)] {
-            assert_eq!(stalled_beside_zeroing(|_| cause, |second| second), Vec::from_iter(stalled), "{cause:?}");
+        for (cause, stalled) in [
+            (Cause::Pool, 0..0),
+            (Cause::Space, 10..60),
+            (Cause::Token(FILE), 10..60),
+        ] {
+            assert_eq!(
+                stalled_beside_zeroing(|_| cause, |second| second),
+                Vec::from_iter(stalled),
+                "{cause:?}"
+            );
         }
     }
 
@@ -478,67 +734,170 @@ mod tests {
 
     #[test]
     fn zeroing_counts_also_during_a_search() {
-        let searching = |second| if second % 4 == 0 { Cause::Space } else { Cause::Pool };
-        assert_eq!(stalled_beside_zeroing(searching, |second| second / 4), [0; 0]);
+        let searching = |second| {
+            if second % 4 == 0 {
+                Cause::Space
+            } else {
+                Cause::Pool
+            }
+        };
+        assert_eq!(
+            stalled_beside_zeroing(searching, |second| second / 4),
+            [0; 0]
+        );
     }
 
     #[test]
     fn old_zeroing_ends_no_stall() {
-        let cause = |second| if second < 30 { Cause::Space } else { Cause::Pool };
-        assert_eq!(stalled_beside_zeroing(cause, |second| second.min(15)), Vec::from_iter(10..60));
+        let cause = |second| {
+            if second < 30 {
+                Cause::Space
+            } else {
+                Cause::Pool
+            }
+        };
+        assert_eq!(
+            stalled_beside_zeroing(cause, |second| second.min(15)),
+            Vec::from_iter(10..60)
+        );
     }
 
     #[test]
     fn the_pool_needs_patience_and_no_restart() {
-        let names = Names { config: &three(), me: NodeId(1), holders: &[] };
-        let advice = [Cause::Pool, Cause::Space].map(|cause| names.advice_for_call(Awaited::Cause(cause)));
+        let names = Names {
+            config: &three(),
+            me: NodeId(1),
+            holders: &[],
+        };
+        let advice =
+            [Cause::Pool, Cause::Space].map(|cause| names.advice_for_call(Awaited::Cause(cause)));
         assert_eq!(advice, [AWAIT_SPACE, FOLLOW_CHAIN]);
     }
 
     #[test]
     fn a_slow_recovery_counts_against_no_call() {
-        let recovery = |steps| (Waiter::Recovery, Wait { on: Awaited::Layer(Layer::Mirror), steps });
-        let waits = |second| [call(1, Cause::Writes, 0)].into_iter().chain((second <= 8).then(|| recovery(second))).collect();
+        let recovery = |steps| {
+            (
+                Waiter::Recovery,
+                Wait {
+                    on: Awaited::Layer(Layer::Mirror),
+                    steps,
+                },
+            )
+        };
+        let waits = |second| {
+            [call(1, Cause::Writes, 0)]
+                .into_iter()
+                .chain((second <= 8).then(|| recovery(second)))
+                .collect()
+        };
         assert_eq!(first_stall(|second| (waits(second), None)), Some(18));
     }
 
     #[test]
     fn slow_work_elsewhere_excuses_no_disk() {
         let mut watch = Watch::default();
-        let writes = (Waiter::DiskWrites(DiskId(2)), Wait { on: Awaited::Itself, steps: 0 });
-        watch.observe(at(0), Sample { waits: [writes, call(1, Cause::Token(FILE), 0)].into(), ..Sample::default() });
+        let writes = (
+            Waiter::DiskWrites(DiskId(2)),
+            Wait {
+                on: Awaited::Itself,
+                steps: 0,
+            },
+        );
+        watch.observe(
+            at(0),
+            Sample {
+                waits: [writes, call(1, Cause::Token(FILE), 0)].into(),
+                ..Sample::default()
+            },
+        );
         let stalls = watch.stalls(at(20), Some(Duration::from_secs(20)));
-        assert_eq!(stalls.iter().map(|stall| stall.waiter).collect::<Vec<_>>(), [writes.0]);
+        assert_eq!(
+            stalls.iter().map(|stall| stall.waiter).collect::<Vec<_>>(),
+            [writes.0]
+        );
     }
 
     #[test]
     fn blocked_allocations_name_the_hung_disk() {
         let lines = |others: &[(Waiter, Wait)]| {
             let mut watch = Watch::default();
-            let waits = others.iter().copied().chain([call(1, Cause::Mirror(MirrorId(1)), 0)]).collect();
-            watch.observe(at(0), Sample { waits, ..Sample::default() });
+            let waits = others
+                .iter()
+                .copied()
+                .chain([call(1, Cause::Mirror(MirrorId(1)), 0)])
+                .collect();
+            watch.observe(
+                at(0),
+                Sample {
+                    waits,
+                    ..Sample::default()
+                },
+            );
             let stalls = watch.stalls(at(12), Some(Duration::from_secs(12)));
-            Names { config: &three(), me: NodeId(1), holders: &[] }.problems(&stalls)
+            Names {
+                config: &three(),
+                me: NodeId(1),
+                holders: &[],
+            }
+            .problems(&stalls)
         };
         assert_eq!(lines(&[]), [], "slow work can delay the answer of a mirror");
-        let problems = lines(&[(Waiter::DiskWrites(DiskId(2)), Wait { on: Awaited::Itself, steps: 0 })]);
-        let [_, own] = &problems[..] else { panic!("{problems:?}") };
-        assert!(own.what.contains("the call 'fsync'") && own.what.contains("disk d2 on node n2"), "{own:?}");
+        let problems = lines(&[(
+            Waiter::DiskWrites(DiskId(2)),
+            Wait {
+                on: Awaited::Itself,
+                steps: 0,
+            },
+        )]);
+        let [_, own] = &problems[..] else {
+            panic!("{problems:?}")
+        };
+        assert!(
+            own.what.contains("the call 'fsync'") && own.what.contains("disk d2 on node n2"),
+            "{own:?}"
+        );
         assert_eq!(own.action, CHECK_PATH);
     }
 
     #[test]
     fn problems_name_what_waits_for_whom() {
         let mut watch = Watch::default();
-        let writes = (Waiter::DiskWrites(DiskId(2)), Wait { on: Awaited::Itself, steps: 0 });
-        let waits = [call(1, Cause::Token(FILE), 0), call(2, Cause::Token(FILE), 0), writes];
-        watch.observe(at(0), Sample { waits: waits.into(), ..Sample::default() });
-        let names = Names { config: &three(), me: NodeId(1), holders: &[(FILE, NodeId(3))] };
+        let writes = (
+            Waiter::DiskWrites(DiskId(2)),
+            Wait {
+                on: Awaited::Itself,
+                steps: 0,
+            },
+        );
+        let waits = [
+            call(1, Cause::Token(FILE), 0),
+            call(2, Cause::Token(FILE), 0),
+            writes,
+        ];
+        watch.observe(
+            at(0),
+            Sample {
+                waits: waits.into(),
+                ..Sample::default()
+            },
+        );
+        let names = Names {
+            config: &three(),
+            me: NodeId(1),
+            holders: &[(FILE, NodeId(3))],
+        };
         assert_eq!(
-            names.problems(&watch.stalls(at(12), None)).into_iter().map(|problem| problem.what).collect::<Vec<_>>(),
+            names
+                .problems(&watch.stalls(at(12), None))
+                .into_iter()
+                .map(|problem| problem.what)
+                .collect::<Vec<_>>(),
             [
-                "on node n1, a write has made no progress for 12 s: it waits for disk d2 on node n2",
-                "on node n1, the call 'fsync' (and 1 more) has made no progress for 12 s: it waits for the token of inode 77, which node n3 holds"
+                "on node n1, a write has made no progress for 12 s: it waits for disk d2 on node \
+                 n2",
+                "on node n1, the call 'fsync' (and 1 more) has made no progress for 12 s: it \
+                 waits for the token of inode 77, which node n3 holds"
             ]
         );
     }
@@ -548,19 +907,54 @@ mod tests {
         let mut config = three();
         config.mirrors = [1, 2]
             .map(|id| {
-                let members = vec![cluster::config::Member { disk: DiskId(id), base: 0, state: MemberState::InSync }];
-                (MirrorId(id), cluster::config::MirrorInfo { fs: FsId(id), blocks: 1, members })
+                let members = vec![cluster::config::Member {
+                    disk: DiskId(id),
+                    base: 0,
+                    state: MemberState::InSync,
+                }];
+                (
+                    MirrorId(id),
+                    cluster::config::MirrorInfo {
+                        fs: FsId(id),
+                        blocks: 1,
+                        members,
+                    },
+                )
             })
             .into_iter()
             .collect();
         let held_up = |wait| {
             let mut watch = Watch::default();
-            watch.observe(at(0), Sample { waits: [wait].into(), places: [(1, FsId(2))].into(), ..Sample::default() });
-            [1, 2].map(|fs| watch.held_up(at(5), &config, FsId(fs)).map(|time| time.as_secs()))
+            watch.observe(
+                at(0),
+                Sample {
+                    waits: [wait].into(),
+                    places: [(1, FsId(2))].into(),
+                    ..Sample::default()
+                },
+            );
+            [1, 2].map(|fs| {
+                watch
+                    .held_up(at(5), &config, FsId(fs))
+                    .map(|time| time.as_secs())
+            })
         };
-        let itself = Wait { on: Awaited::Itself, steps: 0 };
-        let writes = [Waiter::DiskWrites(DiskId(2)), Waiter::MirrorWrites(MirrorId(2))].map(|waiter| (waiter, itself));
-        assert_eq!([writes[0], writes[1], call(1, Cause::Writes, 0)].map(held_up), [[None, Some(5)]; 3]);
-        assert_eq!([call(2, Cause::Cluster, 0), call(1, Cause::Unnamed, 0)].map(held_up), [[Some(5); 2], [None; 2]]);
+        let itself = Wait {
+            on: Awaited::Itself,
+            steps: 0,
+        };
+        let writes = [
+            Waiter::DiskWrites(DiskId(2)),
+            Waiter::MirrorWrites(MirrorId(2)),
+        ]
+        .map(|waiter| (waiter, itself));
+        assert_eq!(
+            [writes[0], writes[1], call(1, Cause::Writes, 0)].map(held_up),
+            [[None, Some(5)]; 3]
+        );
+        assert_eq!(
+            [call(2, Cause::Cluster, 0), call(1, Cause::Unnamed, 0)].map(held_up),
+            [[Some(5); 2], [None; 2]]
+        );
     }
 }

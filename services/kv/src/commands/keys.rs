@@ -17,28 +17,54 @@ pub(super) enum Form {
 
 impl Form {
     pub(super) fn of(option: &[u8]) -> Option<Form> {
-        let all = [("ex", Form::In), ("px", Form::InMs), ("exat", Form::At), ("pxat", Form::AtMs)];
-        all.into_iter().find(|(name, _)| is(option, name)).map(|(_, form)| form)
+        let all = [
+            ("ex", Form::In),
+            ("px", Form::InMs),
+            ("exat", Form::At),
+            ("pxat", Form::AtMs),
+        ];
+        all.into_iter()
+            .find(|(name, _)| is(option, name))
+            .map(|(_, form)| form)
     }
 }
 
 impl Call<'_> {
     pub(super) fn invalid_deadline(&self) -> Reply {
-        Reply::error(format!("ERR invalid expire time in '{}' command", self.name))
+        Reply::error(format!(
+            "ERR invalid expire time in '{}' command",
+            self.name
+        ))
     }
 
-    /// Puts a deadline on the partition's clock. `None` if it is over. Only the clock of the client's own node gives meaning to a
-    /// date.
+    /// Puts a deadline on the partition's clock. `None` if it is over. Only the clock of the
+    /// client's own node gives meaning to a date.
     pub(super) fn deadline(&self, form: Form, number: i64) -> Outcome<Option<Millis>> {
-        let ms = number.checked_mul(if matches!(form, Form::In | Form::At) { 1000 } else { 1 });
-        let date = ms.and_then(|ms| ms.checked_add(if matches!(form, Form::In | Form::InMs) { self.wall } else { 0 }));
-        let left = date.ok_or_else(|| self.invalid_deadline())?.saturating_sub(self.wall);
+        let ms = number.checked_mul(if matches!(form, Form::In | Form::At) {
+            1000
+        } else {
+            1
+        });
+        let date = ms.and_then(|ms| {
+            ms.checked_add(if matches!(form, Form::In | Form::InMs) {
+                self.wall
+            } else {
+                0
+            })
+        });
+        let left = date
+            .ok_or_else(|| self.invalid_deadline())?
+            .saturating_sub(self.wall);
         Ok((left > 0).then(|| Millis(self.now().0.saturating_add_signed(left))))
     }
 
     /// Gives the first key a deadline, or removes it if that is over.
     pub(super) fn end_at(&mut self, deadline: Option<Millis>) {
-        self.apply(if deadline.is_some() { Effect::Deadline(self.key(1), deadline) } else { Effect::Remove(self.key(1)) });
+        self.apply(if deadline.is_some() {
+            Effect::Deadline(self.key(1), deadline)
+        } else {
+            Effect::Remove(self.key(1))
+        });
     }
 
     /// The deadline of the first key.
@@ -48,15 +74,30 @@ impl Call<'_> {
 }
 
 pub(super) fn count(call: &mut Call<'_>) -> Outcome {
-    Ok(Reply::count(call.table().counts().get(usize::from(call.db)).copied().unwrap_or(0)))
+    Ok(Reply::count(
+        call.table()
+            .counts()
+            .get(usize::from(call.db))
+            .copied()
+            .unwrap_or(0),
+    ))
 }
 
 pub(super) fn exist(call: &mut Call<'_>) -> Outcome {
-    Ok(Reply::count((1..call.words.len()).filter(|word| call.exists(*word)).count()))
+    Ok(Reply::count(
+        (1..call.words.len())
+            .filter(|word| call.exists(*word))
+            .count(),
+    ))
 }
 
 pub(super) fn kind(call: &mut Call<'_>) -> Outcome {
-    Ok(Reply::Status(call.table().get(&call.key(1)).map_or("none", |entry| entry.value.kind()).into()))
+    Ok(Reply::Status(
+        call.table()
+            .get(&call.key(1))
+            .map_or("none", |entry| entry.value.kind())
+            .into(),
+    ))
 }
 
 pub(super) fn remove(call: &mut Call<'_>) -> Outcome {
@@ -89,20 +130,34 @@ pub(super) fn rename(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn rename_new(call: &mut Call<'_>) -> Outcome {
-    if call.exists(1) && call.exists(2) { Ok(Reply::Integer(0)) } else { rename(call).map(|_| Reply::Integer(1)) }
+    if call.exists(1) && call.exists(2) {
+        Ok(Reply::Integer(0))
+    } else {
+        rename(call).map(|_| Reply::Integer(1))
+    }
 }
 
 pub(super) fn expire(call: &mut Call<'_>, form: Form) -> Outcome {
     let (options, names) = (&call.words[3..], ["nx", "xx", "gt", "lt"]);
-    if let Some(other) = options.iter().find(|option| !names.iter().any(|name| is(option, name))) {
-        return Err(Reply::error(format!("ERR Unsupported option {}", excerpt(other))));
+    if let Some(other) = options
+        .iter()
+        .find(|option| !names.iter().any(|name| is(option, name)))
+    {
+        return Err(Reply::error(format!(
+            "ERR Unsupported option {}",
+            excerpt(other)
+        )));
     }
     let [nx, xx, gt, lt] = names.map(|name| options.iter().any(|option| is(option, name)));
     if nx && (xx || gt || lt) {
-        return Err(Reply::error("ERR NX and XX, GT or LT options at the same time are not compatible"));
+        return Err(Reply::error(
+            "ERR NX and XX, GT or LT options at the same time are not compatible",
+        ));
     }
     if gt && lt {
-        return Err(Reply::error("ERR GT and LT options at the same time are not compatible"));
+        return Err(Reply::error(
+            "ERR GT and LT options at the same time are not compatible",
+        ));
     }
     let new = call.deadline(form, call.whole(2)?)?;
     let applies = call.exists(1)
@@ -126,7 +181,13 @@ pub(super) fn persist(call: &mut Call<'_>) -> Outcome {
 
 pub(super) fn time_left(call: &mut Call<'_>, unit_ms: u64) -> Outcome {
     Ok(match call.old_deadline() {
-        Some(deadline) => Reply::count(deadline.0.saturating_sub(call.now().0).saturating_add(unit_ms / 2) / unit_ms),
+        Some(deadline) => Reply::count(
+            deadline
+                .0
+                .saturating_sub(call.now().0)
+                .saturating_add(unit_ms / 2)
+                / unit_ms,
+        ),
         None => Reply::Integer(if call.exists(1) { -1 } else { -2 }),
     })
 }

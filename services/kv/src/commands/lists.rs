@@ -10,7 +10,13 @@ use std::ops::Range;
 
 impl Call<'_> {
     fn list(&self, word: usize) -> Outcome<Option<&VecDeque<Bytes>>> {
-        self.typed(word, |value| if let Value::List(items) = value { Some(&**items) } else { None })
+        self.typed(word, |value| {
+            if let Value::List(items) = value {
+                Some(&**items)
+            } else {
+                None
+            }
+        })
     }
 
     fn items(&self) -> Outcome<usize> {
@@ -20,7 +26,11 @@ impl Call<'_> {
     /// Removes items from an end of a list, and returns them.
     fn take(&mut self, word: usize, end: End, count: usize) -> Outcome<Vec<Bytes>> {
         let items = self.list(word)?.into_iter().flatten().cloned();
-        let taken: Vec<Bytes> = if end == End::Left { items.take(count).collect() } else { items.rev().take(count).collect() };
+        let taken: Vec<Bytes> = if end == End::Left {
+            items.take(count).collect()
+        } else {
+            items.rev().take(count).collect()
+        };
         if !taken.is_empty() {
             self.apply(Effect::Pop(self.key(word), end, taken.len()));
         }
@@ -41,14 +51,24 @@ pub(super) fn length(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn item(call: &mut Call<'_>) -> Outcome {
-    let Some(items) = call.list(1)? else { return Ok(Reply::Nil) };
+    let Some(items) = call.list(1)? else {
+        return Ok(Reply::Nil);
+    };
     let at = call.whole(2)?;
-    Ok(Reply::value(usize::try_from(if at < 0 { at + items.len() as i64 } else { at }).ok().and_then(|at| items.get(at))))
+    Ok(Reply::value(
+        usize::try_from(if at < 0 { at + items.len() as i64 } else { at })
+            .ok()
+            .and_then(|at| items.get(at)),
+    ))
 }
 
 pub(super) fn range(call: &mut Call<'_>) -> Outcome {
     let span = call.span()?;
-    Ok(Reply::Array(call.list(1)?.map(|items| Reply::values(items.range(span))).unwrap_or_default()))
+    Ok(Reply::Array(
+        call.list(1)?
+            .map(|items| Reply::values(items.range(span)))
+            .unwrap_or_default(),
+    ))
 }
 
 pub(super) fn trim(call: &mut Call<'_>) -> Outcome {
@@ -72,7 +92,11 @@ pub(super) fn pop(call: &mut Call<'_>, end: End) -> Outcome {
         [] => Ok(Reply::value(call.take(1, end, 1)?.first())),
         [count] => {
             let (count, exists) = (numbers::count(count)?, call.exists(1));
-            Ok(if exists { Reply::Array(Reply::values(&call.take(1, end, count)?)) } else { Reply::NilArray })
+            Ok(if exists {
+                Reply::Array(Reply::values(&call.take(1, end, count)?))
+            } else {
+                Reply::NilArray
+            })
         }
         _ => Err(wrong_arity(call.name)),
     }
@@ -89,12 +113,27 @@ pub(super) fn pop_first(call: &mut Call<'_>, end: End) -> Outcome {
 }
 
 pub(super) fn move_item(call: &mut Call<'_>) -> Outcome {
-    let end = |word| [("left", End::Left), ("right", End::Right)].into_iter().find(|(name, _)| is(word, name)).ok_or(SYNTAX);
+    let end = |word| {
+        [("left", End::Left), ("right", End::Right)]
+            .into_iter()
+            .find(|(name, _)| is(word, name))
+            .ok_or(SYNTAX)
+    };
     transfer(call, end(&call.words[3])?.1, end(&call.words[4])?.1)
 }
 
 pub(super) fn transfer(call: &mut Call<'_>, from: End, to: End) -> Outcome {
-    let Some(item) = call.list(1)?.and_then(|items| if from == End::Left { items.front() } else { items.back() }).cloned() else {
+    let Some(item) = call
+        .list(1)?
+        .and_then(|items| {
+            if from == End::Left {
+                items.front()
+            } else {
+                items.back()
+            }
+        })
+        .cloned()
+    else {
         return Ok(Reply::Nil);
     };
     call.list(2)?;
@@ -106,10 +145,20 @@ pub(super) fn transfer(call: &mut Call<'_>, from: End, to: End) -> Outcome {
 
 pub(super) fn remove(call: &mut Call<'_>) -> Outcome {
     let (count, value) = (call.whole(2)?, &call.words[3]);
-    let most = usize::try_from(count.unsigned_abs()).ok().filter(|most| *most > 0).unwrap_or(usize::MAX);
-    let equal = call.list(1)?.into_iter().flatten().filter(|item| *item == value);
-    let (end, found) =
-        if count < 0 { (End::Right, equal.rev().take(most).count()) } else { (End::Left, equal.take(most).count()) };
+    let most = usize::try_from(count.unsigned_abs())
+        .ok()
+        .filter(|most| *most > 0)
+        .unwrap_or(usize::MAX);
+    let equal = call
+        .list(1)?
+        .into_iter()
+        .flatten()
+        .filter(|item| *item == value);
+    let (end, found) = if count < 0 {
+        (End::Right, equal.rev().take(most).count())
+    } else {
+        (End::Left, equal.take(most).count())
+    };
     if found > 0 {
         call.apply(Effect::RemoveItems(call.key(1), end, found, value.clone()));
     }

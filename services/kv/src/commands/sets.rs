@@ -10,7 +10,13 @@ use std::collections::BTreeMap;
 
 impl Call<'_> {
     pub(super) fn set(&self) -> Outcome<Option<&IndexSet<Bytes>>> {
-        self.typed(1, |value| if let Value::Set(members) = value { Some(&**members) } else { None })
+        self.typed(1, |value| {
+            if let Value::Set(members) = value {
+                Some(&**members)
+            } else {
+                None
+            }
+        })
     }
 
     fn members(&self) -> Outcome<usize> {
@@ -19,7 +25,12 @@ impl Call<'_> {
 
     /// The number of the command's members that the set has.
     fn known(&self) -> Outcome<usize> {
-        Ok(self.set()?.map_or(0, |members| self.words[2..].iter().filter(|member| members.contains(*member)).count()))
+        Ok(self.set()?.map_or(0, |members| {
+            self.words[2..]
+                .iter()
+                .filter(|member| members.contains(*member))
+                .count()
+        }))
     }
 }
 
@@ -62,8 +73,15 @@ pub(super) fn pop(call: &mut Call<'_>) -> Outcome {
         return Err(call.partition.refusal());
     }
     let seed = [call.table().version().0, call.now().0].map(u64::to_le_bytes);
-    let chosen = call.set()?.map(|members| choose(members, count.unwrap_or(1), seed.as_flattened())).unwrap_or_default();
-    let reply = if count.is_some() { Reply::Set(Reply::values(&chosen)) } else { Reply::value(chosen.first()) };
+    let chosen = call
+        .set()?
+        .map(|members| choose(members, count.unwrap_or(1), seed.as_flattened()))
+        .unwrap_or_default();
+    let reply = if count.is_some() {
+        Reply::Set(Reply::values(&chosen))
+    } else {
+        Reply::value(chosen.first())
+    };
     if !chosen.is_empty() {
         call.apply(Effect::RemoveMembers(call.key(1), chosen));
     }
@@ -72,11 +90,17 @@ pub(super) fn pop(call: &mut Call<'_>) -> Outcome {
 
 /// Takes the first steps of a shuffle, without a copy of the set.
 fn choose(members: &IndexSet<Bytes>, count: usize, seed: &[u8]) -> Vec<Bytes> {
-    let (mut random, mut moved) = (blake3::Hasher::new().update(seed).finalize_xof(), BTreeMap::new());
+    let (mut random, mut moved) = (
+        blake3::Hasher::new().update(seed).finalize_xof(),
+        BTreeMap::new(),
+    );
     let pick = |last: usize| {
         let mut bytes = [0; 8];
         random.fill(&mut bytes);
-        let (at, filler) = ((u64::from_le_bytes(bytes) % (last as u64 + 1)) as usize, *moved.get(&last).unwrap_or(&last));
+        let (at, filler) = (
+            (u64::from_le_bytes(bytes) % (last as u64 + 1)) as usize,
+            *moved.get(&last).unwrap_or(&last),
+        );
         members[moved.insert(at, filler).unwrap_or(at)].clone()
     };
     (0..members.len()).rev().take(count).map(pick).collect()

@@ -12,7 +12,13 @@ const BYTES_MAX: usize = 32 << 20;
 
 impl Call<'_> {
     fn string(&self, word: usize) -> Outcome<Option<&Bytes>> {
-        self.typed(word, |value| if let Value::String(text) = value { Some(text) } else { None })
+        self.typed(word, |value| {
+            if let Value::String(text) = value {
+                Some(text)
+            } else {
+                None
+            }
+        })
     }
 
     /// Like [`Call::deadline`], and the number must be above zero.
@@ -32,7 +38,11 @@ pub(super) fn get(call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn get_many(call: &mut Call<'_>) -> Outcome {
-    Ok(Reply::Array((1..call.words.len()).map(|word| call.string(word).map_or(Reply::Nil, Reply::value)).collect()))
+    Ok(Reply::Array(
+        (1..call.words.len())
+            .map(|word| call.string(word).map_or(Reply::Nil, Reply::value))
+            .collect(),
+    ))
 }
 
 pub(super) fn length(call: &mut Call<'_>) -> Outcome {
@@ -52,7 +62,9 @@ pub(super) fn swap(call: &mut Call<'_>) -> Outcome {
 pub(super) fn get_and_expire(call: &mut Call<'_>) -> Outcome {
     match &call.words[2..] {
         [] => get(call),
-        [option] if is(option, "persist") => get(call).and_then(|old| keys::persist(call).map(|_| old)),
+        [option] if is(option, "persist") => {
+            get(call).and_then(|old| keys::persist(call).map(|_| old))
+        }
         [option, time] => {
             let (form, old) = (Form::of(option).ok_or(SYNTAX)?, get(call)?);
             if old != Reply::Nil {
@@ -79,7 +91,9 @@ pub(super) fn set(call: &mut Call<'_>) -> Outcome {
             _ => return Err(SYNTAX),
         }
     }
-    let deadline = time.map(|(form, word)| call.later_deadline(form, word)).transpose()?;
+    let deadline = time
+        .map(|(form, word)| call.later_deadline(form, word))
+        .transpose()?;
     let old = gets.then(|| get(call)).transpose()?;
     if must_exist.is_some_and(|must| must != call.exists(1)) {
         return Ok(old.unwrap_or(Reply::Nil));
@@ -87,52 +101,90 @@ pub(super) fn set(call: &mut Call<'_>) -> Outcome {
     match deadline {
         Some(None) => call.end_at(None),
         _ if keeps => call.update(call.words[2].clone()),
-        _ => call.apply(Effect::Set(call.key(1), call.words[2].clone(), deadline.flatten())),
+        _ => call.apply(Effect::Set(
+            call.key(1),
+            call.words[2].clone(),
+            deadline.flatten(),
+        )),
     }
     Ok(old.unwrap_or(OK))
 }
 
 pub(super) fn set_expiring(call: &mut Call<'_>, form: Form) -> Outcome {
-    call.apply(Effect::Set(call.key(1), call.words[3].clone(), call.later_deadline(form, &call.words[2])?));
+    call.apply(Effect::Set(
+        call.key(1),
+        call.words[3].clone(),
+        call.later_deadline(form, &call.words[2])?,
+    ));
     Ok(OK)
 }
 
 /// The places of the keys among pairs of keys and values.
 fn pairs(call: &Call<'_>) -> Outcome<impl Iterator<Item = usize> + use<>> {
-    if call.words.len() % 2 == 1 { Ok((1..call.words.len()).step_by(2)) } else { Err(wrong_arity(call.name)) }
+    if call.words.len() % 2 == 1 {
+        Ok((1..call.words.len()).step_by(2))
+    } else {
+        Err(wrong_arity(call.name))
+    }
 }
 
 pub(super) fn set_many(call: &mut Call<'_>) -> Outcome {
-    pairs(call)?.for_each(|word| call.apply(Effect::Set(call.key(word), call.words[word + 1].clone(), None)));
+    pairs(call)?.for_each(|word| {
+        call.apply(Effect::Set(
+            call.key(word),
+            call.words[word + 1].clone(),
+            None,
+        ))
+    });
     Ok(OK)
 }
 
 pub(super) fn set_many_new(call: &mut Call<'_>) -> Outcome {
-    if pairs(call)?.any(|word| call.exists(word)) { Ok(Reply::Integer(0)) } else { set_many(call).map(|_| Reply::Integer(1)) }
+    if pairs(call)?.any(|word| call.exists(word)) {
+        Ok(Reply::Integer(0))
+    } else {
+        set_many(call).map(|_| Reply::Integer(1))
+    }
 }
 
 pub(super) fn append(call: &mut Call<'_>) -> Outcome {
     let length = call.string(1)?.map_or(0, Bytes::len) + call.words[2].len();
     if length > BYTES_MAX {
-        return Err(Reply::error(format!("ERR string exceeds maximum allowed size ({} MiB)", BYTES_MAX >> 20)));
+        return Err(Reply::error(format!(
+            "ERR string exceeds maximum allowed size ({} MiB)",
+            BYTES_MAX >> 20
+        )));
     }
     call.apply(Effect::Append(call.key(1), call.words[2].clone()));
     Ok(Reply::count(length))
 }
 
 pub(super) fn add(call: &mut Call<'_>, step: i64) -> Outcome {
-    let sum = numbers::sum(call.string(1)?.map_or(Ok(0), |text| numbers::whole(text))?, step)?;
+    let sum = numbers::sum(
+        call.string(1)?.map_or(Ok(0), |text| numbers::whole(text))?,
+        step,
+    )?;
     call.update(sum.to_string());
     Ok(Reply::Integer(sum))
 }
 
 pub(super) fn subtract(call: &mut Call<'_>) -> Outcome {
-    add(call, call.whole(2)?.checked_neg().ok_or_else(|| Reply::error("ERR decrement would overflow"))?)
+    add(
+        call,
+        call.whole(2)?
+            .checked_neg()
+            .ok_or_else(|| Reply::error("ERR decrement would overflow"))?,
+    )
 }
 
 pub(super) fn add_fraction(call: &mut Call<'_>) -> Outcome {
-    let read = |text: &Bytes| numbers::fraction(text).ok_or_else(|| Reply::error("ERR value is not a valid float"));
-    let sum = numbers::sum_of_fractions(call.string(1)?.map_or(Ok(0.0), read)?, read(&call.words[2])?);
+    let read = |text: &Bytes| {
+        numbers::fraction(text).ok_or_else(|| Reply::error("ERR value is not a valid float"))
+    };
+    let sum = numbers::sum_of_fractions(
+        call.string(1)?.map_or(Ok(0.0), read)?,
+        read(&call.words[2])?,
+    );
     call.update(sum.ok_or_else(|| Reply::error("ERR increment would produce NaN or Infinity"))?);
     get(call)
 }

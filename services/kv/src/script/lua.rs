@@ -13,8 +13,8 @@ const MEMORY_BYTES_MAX: usize = 128 << 20;
 /// The memory of a token, beside its text.
 const TOKEN_BYTES: usize = 32;
 
-/// Hides what reaches files or loads byte code, and returns a function that runs a script with globals of its own. A second
-/// result of that function is a failure that Redis might not have had.
+/// Hides what reaches files or loads byte code, and returns a function that runs a script with
+/// globals of its own. A second result of that function is a failure that Redis might not have had.
 const PRELUDE: &str = r#"
 local setfenv, pcall, error, type, tostring, setmetatable, shared = setfenv, pcall, error, type, tostring, setmetatable, _G
 local command = redis.pcall
@@ -52,23 +52,28 @@ return function(script, keys, arguments)
 end
 "#;
 
-/// Runs scripts until `exchange` returns nothing. That function sends an output, and waits for the next input. The first output
-/// is empty, and says that the interpreter is ready.
+/// Runs scripts until `exchange` returns nothing. That function sends an output, and waits for the
+/// next input. The first output is empty, and says that the interpreter is ready.
 ///
 /// # Errors
 /// If Lua cannot start.
 pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<(), String> {
     let exchange = Rc::new(RefCell::new(exchange));
     let own = exchange.clone();
-    let (lua, runner) = start(move |words| match own.borrow_mut()(Output::Command(words)) {
-        Some(Input::Reply(reply)) => reply,
-        _ => Reply::error("ERR the partition is gone"),
-    })
+    let (lua, runner) = start(
+        move |words| match own.borrow_mut()(Output::Command(words)) {
+            Some(Input::Reply(reply)) => reply,
+            _ => Reply::error("ERR the partition is gone"),
+        },
+    )
     .map_err(|error| error.to_string())?;
     let mut output = Output::Done(Vec::new());
     loop {
-        let (Some(input), mut tokens) = (exchange.borrow_mut()(output), Vec::new()) else { return Ok(()) };
-        let ended = run(&lua, &runner, input).and_then(|value| flatten(&value, 0, &mut tokens, &mut 0));
+        let (Some(input), mut tokens) = (exchange.borrow_mut()(output), Vec::new()) else {
+            return Ok(());
+        };
+        let ended =
+            run(&lua, &runner, input).and_then(|value| flatten(&value, 0, &mut tokens, &mut 0));
         output = match ended {
             Ok(()) => Output::Done(tokens),
             Err(mlua::Error::SyntaxError { message, .. }) => {
@@ -77,7 +82,8 @@ pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<
             Err(mlua::Error::RuntimeError(message)) => Output::Failed(message),
             Err(other) => Output::Failed(other.to_string()),
         };
-        // Lua 5.1 does not collect when it meets its limit, so one script's garbage would make the next one fail.
+        // Lua 5.1 does not collect when it meets its limit, so one script's garbage would make the
+        // next one fail.
         if lua.used_memory() > MEMORY_BYTES_MAX / 8 {
             lua.gc_collect().map_err(|error| error.to_string())?;
         }
@@ -86,7 +92,10 @@ pub fn serve(exchange: impl FnMut(Output) -> Option<Input> + 'static) -> Result<
 }
 
 fn start(command: impl Fn(Vec<Bytes>) -> Reply + 'static) -> mlua::Result<(Lua, Function)> {
-    let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
+    let lua = Lua::new_with(
+        StdLib::TABLE | StdLib::STRING | StdLib::MATH,
+        LuaOptions::new(),
+    )?;
     lua.set_memory_limit(MEMORY_BYTES_MAX)?;
     let word = |value: &Value| match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
@@ -97,28 +106,40 @@ fn start(command: impl Fn(Vec<Bytes>) -> Reply + 'static) -> mlua::Result<(Lua, 
     let pcall = move |lua: &Lua, values: Variadic<Value>| {
         let reply = match values.iter().map(word).collect::<Option<Vec<Bytes>>>() {
             None => Reply::error("ERR Lua redis lib command arguments must be strings or integers"),
-            Some(words) if words.is_empty() => Reply::error("ERR Please specify at least one argument for this redis lib call"),
+            Some(words) if words.is_empty() => {
+                Reply::error("ERR Please specify at least one argument for this redis lib call")
+            }
             Some(words) => command(words),
         };
         to_lua(lua, reply)
     };
     let redis = lua.create_table()?;
     redis.set("pcall", lua.create_function(pcall)?)?;
-    redis.set("sha1hex", lua.create_function(|_, text: mlua::String| Ok(sha1(&text.as_bytes())))?)?;
+    redis.set(
+        "sha1hex",
+        lua.create_function(|_, text: mlua::String| Ok(sha1(&text.as_bytes())))?,
+    )?;
     lua.globals().set("redis", redis)?;
     let runner = lua.load(PRELUDE).set_name("=pulsar").eval()?;
     Ok((lua, runner))
 }
 
 fn run(lua: &Lua, runner: &Function, input: Input) -> mlua::Result<Value> {
-    let compile = |source: &[u8]| lua.load(source).set_name("@user_script").set_mode(ChunkMode::Text).into_function();
+    let compile = |source: &[u8]| {
+        lua.load(source)
+            .set_name("@user_script")
+            .set_mode(ChunkMode::Text)
+            .into_function()
+    };
     let list = |words: Vec<Bytes>| to_lua(lua, Reply::Array(Reply::values(&words)));
     match input {
         Input::Check(source) => compile(&source).map(|_| Value::Nil),
         Input::Run(source, keys, arguments) => {
             let (value, failure): (Value, Option<mlua::String>) =
                 runner.call((compile(&source)?, list(keys)?, list(arguments)?))?;
-            failure.map_or(Ok(value), |text| Err(mlua::Error::runtime(text.to_string_lossy())))
+            failure.map_or(Ok(value), |text| {
+                Err(mlua::Error::runtime(text.to_string_lossy()))
+            })
         }
         Input::Reply(_) => Err(mlua::Error::runtime("no script waits for a reply")),
     }
@@ -133,15 +154,28 @@ fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
         Reply::Error(text) => Value::Table(lua.create_table_from([("err", &*text)])?),
         Reply::Array(items) | Reply::Set(items) | Reply::Map(items) => {
             let list = lua.create_table_with_capacity(items.len(), 0)?;
-            items.into_iter().try_for_each(|item| list.raw_push(to_lua(lua, item)?))?;
+            items
+                .into_iter()
+                .try_for_each(|item| list.raw_push(to_lua(lua, item)?))?;
             Value::Table(list)
         }
     })
 }
 
 /// A table can hold the same value many times, so the result needs a limit of its own.
-fn flatten(value: &Value, depth: usize, tokens: &mut Vec<Token>, bytes: &mut usize) -> mlua::Result<()> {
-    let field = |table: &Table, name| table.raw_get::<Value>(name).ok()?.as_string().map(|text| text.to_string_lossy());
+fn flatten(
+    value: &Value,
+    depth: usize,
+    tokens: &mut Vec<Token>,
+    bytes: &mut usize,
+) -> mlua::Result<()> {
+    let field = |table: &Table, name| {
+        table
+            .raw_get::<Value>(name)
+            .ok()?
+            .as_string()
+            .map(|text| text.to_string_lossy())
+    };
     let token = match value {
         Value::Boolean(true) => Token::Integer(1),
         Value::Integer(number) => Token::Integer(*number),
@@ -150,10 +184,16 @@ fn flatten(value: &Value, depth: usize, tokens: &mut Vec<Token>, bytes: &mut usi
         Value::Table(table) => match (field(table, "err"), field(table, "ok")) {
             (Some(text), _) => Token::Error(text),
             (_, Some(text)) => Token::Status(text),
-            _ if depth == DEPTH_MAX => return Err(mlua::Error::runtime(format!("a result may have at most {DEPTH_MAX} levels"))),
+            _ if depth == DEPTH_MAX => {
+                return Err(mlua::Error::runtime(format!(
+                    "a result may have at most {DEPTH_MAX} levels"
+                )));
+            }
             _ => {
                 tokens.push(Token::Open);
-                table.sequence_values().try_for_each(|item| flatten(&item?, depth + 1, tokens, bytes))?;
+                table
+                    .sequence_values()
+                    .try_for_each(|item| flatten(&item?, depth + 1, tokens, bytes))?;
                 Token::Close
             }
         },
@@ -165,5 +205,9 @@ fn flatten(value: &Value, depth: usize, tokens: &mut Vec<Token>, bytes: &mut usi
         _ => TOKEN_BYTES,
     };
     tokens.push(token);
-    if *bytes > REPLY_BYTES_MAX { Err(mlua::Error::runtime("a result may have at most 64 MiB")) } else { Ok(()) }
+    if *bytes > REPLY_BYTES_MAX {
+        Err(mlua::Error::runtime("a result may have at most 64 MiB"))
+    } else {
+        Ok(())
+    }
 }

@@ -18,7 +18,8 @@ pub(super) enum Route {
 }
 
 impl Route {
-    /// Keys that share a partition by chance are refused as well. A program would otherwise fail only now and then.
+    /// Keys that share a partition by chance are refused as well. A program would otherwise fail
+    /// only now and then.
     pub(super) fn of(spec: &Spec, words: &[Bytes], partitions: u16) -> Outcome<Route> {
         if partitions == 1 {
             return Ok(Route::Any);
@@ -44,28 +45,56 @@ impl Route {
 }
 
 /// Runs a command part by part. The first error ends it.
-pub(super) async fn spread(command: Command, spec: &Spec, merge: Merge, owners: &impl Owners) -> Result<Reply, Unknown> {
+pub(super) async fn spread(
+    command: Command,
+    spec: &Spec,
+    merge: Merge,
+    owners: &impl Owners,
+) -> Result<Reply, Unknown> {
     let (Command { db, words }, partitions) = (command, owners.settings().partitions);
     // The places of each partition's words.
     let mut parts: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
     match spec.reach {
-        Reach::Each(_) => {
-            (1..words.len()).for_each(|at| parts.entry(Slot::of(&words[at]).partition(partitions)).or_default().push(at))
-        }
+        Reach::Each(_) => (1..words.len()).for_each(|at| {
+            parts
+                .entry(Slot::of(&words[at]).partition(partitions))
+                .or_default()
+                .push(at)
+        }),
         _ => parts.extend((0..partitions).map(|partition| (partition, (1..words.len()).collect()))),
     }
-    let mut whole = (merge == Merge::ByKey).then(|| Reply::Array(vec![Reply::Nil; words.len() - 1]));
+    let mut whole =
+        (merge == Merge::ByKey).then(|| Reply::Array(vec![Reply::Nil; words.len() - 1]));
     for (partition, places) in parts {
-        let words = [0].iter().chain(&places).map(|at| words[*at].clone()).collect();
-        match (&mut whole, ask(owners, partition, Work::Pipeline(vec![Command { db, words }])).await?, merge) {
+        let words = [0]
+            .iter()
+            .chain(&places)
+            .map(|at| words[*at].clone())
+            .collect();
+        match (
+            &mut whole,
+            ask(
+                owners,
+                partition,
+                Work::Pipeline(vec![Command { db, words }]),
+            )
+            .await?,
+            merge,
+        ) {
             (_, error @ Reply::Error(_), _) => return Ok(error),
             (Some(Reply::Integer(sum)), Reply::Integer(part), Merge::Sum) => *sum += part,
             (Some(Reply::Array(all)), Reply::Array(part), Merge::Join) => all.extend(part),
             (Some(Reply::Array(all)), Reply::Array(part), Merge::ByKey) => {
-                places.iter().zip(part).for_each(|(at, item)| all[at - 1] = item);
+                places
+                    .iter()
+                    .zip(part)
+                    .for_each(|(at, item)| all[at - 1] = item);
             }
             (Some(Reply::Array(all)), Reply::Array(part), Merge::Agree) => {
-                all.iter_mut().zip(part).filter(|(_, flag)| *flag == Reply::Integer(0)).for_each(|(all, flag)| *all = flag);
+                all.iter_mut()
+                    .zip(part)
+                    .filter(|(_, flag)| *flag == Reply::Integer(0))
+                    .for_each(|(all, flag)| *all = flag);
             }
             (_, reply, _) => whole = Some(reply),
         }

@@ -1,5 +1,5 @@
-//! `MULTI`, `EXEC` and `WATCH`. The session collects a transaction, and sends it as one request. So partitions keep nothing about
-//! their clients.
+//! `MULTI`, `EXEC` and `WATCH`. The session collects a transaction, and sends it as one request. So
+//! partitions keep nothing about their clients.
 
 use super::routes::Route;
 use super::{Kind, Owners, Session, Settings, Unknown, ask};
@@ -59,7 +59,9 @@ impl Transaction {
     /// Makes space for a command.
     fn admit(&mut self, route: Route, words: &[Bytes]) -> Outcome<()> {
         if self.bytes + size_of(words) > REQUEST_BYTES_MAX {
-            return Err(Reply::error(format!("ERR a transaction may have at most {REQUEST_BYTES_MAX} bytes")));
+            return Err(Reply::error(format!(
+                "ERR a transaction may have at most {REQUEST_BYTES_MAX} bytes"
+            )));
         }
         match route {
             Route::Any => {}
@@ -71,7 +73,8 @@ impl Transaction {
     }
 
     fn partition(&self, settings: &Settings) -> u16 {
-        self.slot.map_or(0, |slot| slot.partition(settings.partitions))
+        self.slot
+            .map_or(0, |slot| slot.partition(settings.partitions))
     }
 
     fn queue(&mut self, known: Option<Reply>) -> Reply {
@@ -84,25 +87,40 @@ impl Session {
     /// Adds a command to the open transaction.
     pub(super) fn enqueue(&mut self, kind: Kind, words: &[Bytes], settings: &Settings) -> Outcome {
         let queued = match kind {
-            Kind::Local(local) if local.name == "quit" => return (local.run)(self, words, settings),
+            Kind::Local(local) if local.name == "quit" => {
+                return (local.run)(self, words, settings);
+            }
             // Later commands need the database of a `SELECT` at once.
-            Kind::Local(local) if local.name == "select" => self.transaction.admit(Route::Any, words).map(|()| {
-                let reply = (local.run)(self, words, settings).unwrap_or_else(|error| error);
-                self.transaction.queue(Some(reply))
-            }),
-            Kind::Transaction(_) => self.transaction.admit(Route::Any, words).map(|()| self.transaction.queue(Some(OK))),
-            Kind::Local(_) => Err(Reply::error("ERR Command not allowed inside a transaction")),
-            Kind::Remote(spec) => {
-                Route::of(spec, words, settings.partitions).and_then(|route| self.transaction.admit(route, words)).map(|()| {
-                    self.transaction.commands.push(Command { db: self.db, words: words.into() });
-                    self.transaction.queue(None)
+            Kind::Local(local) if local.name == "select" => {
+                self.transaction.admit(Route::Any, words).map(|()| {
+                    let reply = (local.run)(self, words, settings).unwrap_or_else(|error| error);
+                    self.transaction.queue(Some(reply))
                 })
             }
+            Kind::Transaction(_) => self
+                .transaction
+                .admit(Route::Any, words)
+                .map(|()| self.transaction.queue(Some(OK))),
+            Kind::Local(_) => Err(Reply::error("ERR Command not allowed inside a transaction")),
+            Kind::Remote(spec) => Route::of(spec, words, settings.partitions)
+                .and_then(|route| self.transaction.admit(route, words))
+                .map(|()| {
+                    self.transaction.commands.push(Command {
+                        db: self.db,
+                        words: words.into(),
+                    });
+                    self.transaction.queue(None)
+                }),
         };
         queued.inspect_err(|_| self.transaction.spoil())
     }
 
-    pub(super) async fn step(&mut self, step: Step, words: &[Bytes], owners: &impl Owners) -> Result<Outcome, Unknown> {
+    pub(super) async fn step(
+        &mut self,
+        step: Step,
+        words: &[Bytes],
+        owners: &impl Owners,
+    ) -> Result<Outcome, Unknown> {
         let refuse = |text: &'static str| Ok(Err(Reply::error(text)));
         match (step, self.transaction.opened_in) {
             (Step::Multi, None) => self.transaction.opened_in = Some(self.db),
@@ -110,7 +128,9 @@ impl Session {
             (Step::Discard, Some(db)) => (self.db, self.transaction) = (db, Transaction::default()),
             (Step::Watch, None) => return self.watch(&words[1..], owners).await,
             (Step::Exec, Some(db)) => return self.exec(db, owners).await.map(Ok),
-            (Step::Unwatch, Some(_)) => return Ok(self.enqueue(Kind::Transaction(step), words, &owners.settings())),
+            (Step::Unwatch, Some(_)) => {
+                return Ok(self.enqueue(Kind::Transaction(step), words, &owners.settings()));
+            }
             (Step::Multi, Some(_)) => return refuse("ERR MULTI calls can not be nested"),
             (Step::Watch, Some(_)) => return refuse("ERR WATCH inside MULTI is not allowed"),
             (Step::Exec, None) => return refuse("ERR EXEC without MULTI"),
@@ -122,22 +142,39 @@ impl Session {
     async fn watch(&mut self, names: &[Bytes], owners: &impl Owners) -> Result<Outcome, Unknown> {
         let settings = owners.settings();
         for name in names {
-            let route = if settings.partitions == 1 { Route::Any } else { Route::Slot(Slot::of(name)) };
+            let route = if settings.partitions == 1 {
+                Route::Any
+            } else {
+                Route::Slot(Slot::of(name))
+            };
             if let Err(error) = self.transaction.admit(route, std::slice::from_ref(name)) {
                 return Ok(Err(error));
             }
         }
-        let Reply::Integer(version) = ask(owners, self.transaction.partition(&settings), Work::Version).await? else {
+        let Reply::Integer(version) =
+            ask(owners, self.transaction.partition(&settings), Work::Version).await?
+        else {
             return Err(Unknown);
         };
-        let keys = names.iter().map(|name| Key { db: self.db, name: name.clone() });
-        self.transaction.watched.extend(keys.map(|key| (key, Version(version.cast_unsigned()))));
+        let keys = names.iter().map(|name| Key {
+            db: self.db,
+            name: name.clone(),
+        });
+        self.transaction
+            .watched
+            .extend(keys.map(|key| (key, Version(version.cast_unsigned()))));
         Ok(Ok(OK))
     }
 
     async fn exec(&mut self, db_before: u8, owners: &impl Owners) -> Result<Reply, Unknown> {
         let partition = self.transaction.partition(&owners.settings());
-        let Transaction { commands, known, watched, is_spoiled, .. } = std::mem::take(&mut self.transaction);
+        let Transaction {
+            commands,
+            known,
+            watched,
+            is_spoiled,
+            ..
+        } = std::mem::take(&mut self.transaction);
         let reply = match is_spoiled {
             true => Reply::error("EXECABORT Transaction discarded because of previous errors."),
             false => ask(owners, partition, Work::Transaction(commands, watched)).await?,
@@ -147,6 +184,11 @@ impl Session {
             return Ok(reply);
         };
         let mut replies = replies.into_iter();
-        known.into_iter().map(|known| known.or_else(|| replies.next())).collect::<Option<_>>().map(Reply::Array).ok_or(Unknown)
+        known
+            .into_iter()
+            .map(|known| known.or_else(|| replies.next()))
+            .collect::<Option<_>>()
+            .map(Reply::Array)
+            .ok_or(Unknown)
     }
 }

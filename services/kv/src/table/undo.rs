@@ -70,16 +70,24 @@ impl Step {
                 let (last, _) = members.insert_full(member);
                 members.swap_indices(index, last);
             }
-            (Step::Pushed(end, count), Value::List(items)) => (0..count).for_each(|_| _ = end.pop(Arc::make_mut(items))),
+            (Step::Pushed(end, count), Value::List(items)) => {
+                (0..count).for_each(|_| _ = end.pop(Arc::make_mut(items)))
+            }
             (Step::Popped(end, item), Value::List(items)) => end.push(Arc::make_mut(items), item),
             (Step::Sifted(end, depths, item), Value::List(items)) => {
                 let items = Arc::make_mut(items);
-                let mut kept = Vec::from_iter(std::iter::from_fn(|| end.pop(items)).take(depths.last().copied().unwrap_or(0)));
+                let mut kept = Vec::from_iter(
+                    std::iter::from_fn(|| end.pop(items)).take(depths.last().copied().unwrap_or(0)),
+                );
                 for depth in depths.into_iter().rev() {
-                    kept.drain(depth..).rev().for_each(|other| end.push(items, other));
+                    kept.drain(depth..)
+                        .rev()
+                        .for_each(|other| end.push(items, other));
                     end.push(items, item.clone());
                 }
-                kept.into_iter().rev().for_each(|other| end.push(items, other));
+                kept.into_iter()
+                    .rev()
+                    .for_each(|other| end.push(items, other));
             }
             _ => unreachable!("a step belongs to the value that it has changed"),
         }
@@ -87,11 +95,16 @@ impl Step {
 }
 
 impl Table {
-    /// Notes all changes of the keys, until [`Table::keep`] or [`Table::undo`] gets the result. Points may nest.
+    /// Notes all changes of the keys, until [`Table::keep`] or [`Table::undo`] gets the result.
+    /// Points may nest.
     pub(crate) fn point(&mut self) -> Point {
         let undos = self.undos.as_ref().map(Vec::len);
         self.undos.get_or_insert_default();
-        Point { undos, now: self.now, version: self.version }
+        Point {
+            undos,
+            now: self.now,
+            version: self.version,
+        }
     }
 
     pub(crate) fn keep(&mut self, point: Point) {
@@ -108,10 +121,15 @@ impl Table {
                     let entry = self.put_back(to, old).expect("the rename has made the key");
                     self.fill(gap, entry);
                 }
-                Undo::Deadline(key, deadline, changed) => _ = self.set_deadline(&key, deadline, changed),
+                Undo::Deadline(key, deadline, changed) => {
+                    _ = self.set_deadline(&key, deadline, changed)
+                }
                 Undo::Edited(key, steps, bytes, changed) => {
                     let entry = &mut Arc::make_mut(&mut self.shards[shard_of(&key)])[&key];
-                    steps.into_iter().rev().for_each(|step| step.undo(&mut entry.value));
+                    steps
+                        .into_iter()
+                        .rev()
+                        .for_each(|step| step.undo(&mut entry.value));
                     self.bytes = self.bytes + bytes - entry.bytes;
                     (entry.bytes, entry.changed) = (bytes, changed);
                     edited.insert(key);
@@ -120,12 +138,16 @@ impl Table {
         }
         // The memory limit does not count the space of undone effects.
         for key in edited {
-            match Arc::make_mut(&mut self.shards[shard_of(&key)]).get_mut(&key).map(|entry| &mut entry.value) {
+            match Arc::make_mut(&mut self.shards[shard_of(&key)])
+                .get_mut(&key)
+                .map(|entry| &mut entry.value)
+            {
                 Some(Value::String(text)) => *text = Bytes::copy_from_slice(text),
                 value => value.into_iter().for_each(Value::shrink),
             }
         }
-        (self.undos, self.now, self.version) = (point.undos.map(|_| undos), point.now, point.version);
+        (self.undos, self.now, self.version) =
+            (point.undos.map(|_| undos), point.now, point.version);
     }
 
     pub(super) fn note(&mut self, undo: Undo) {
@@ -144,7 +166,16 @@ impl Table {
         Some(entry)
     }
 
-    fn fill(&mut self, Gap { key, index, changed, removal }: Gap, entry: Entry) {
+    fn fill(
+        &mut self,
+        Gap {
+            key,
+            index,
+            changed,
+            removal,
+        }: Gap,
+        entry: Entry,
+    ) {
         let at = shard_of(&key);
         self.insert(key, Entry { changed, ..entry });
         let last = self.shards[at].len() - 1;

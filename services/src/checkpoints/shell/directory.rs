@@ -1,4 +1,5 @@
-//! Lists a service's directory, and makes it equal to an earlier list. All this happens with the rights of the service's user.
+//! Lists a service's directory, and makes it equal to an earlier list. All this happens with the
+//! rights of the service's user.
 //!
 //! Invariants:
 //! - A restore changes no file of the service before it has all contents.
@@ -36,7 +37,8 @@ pub(super) enum Kind {
     Link(Vec<u8>),
 }
 
-/// A file's inode, size and change time. A write changes it, unless it goes through a mapping, or a crash follows.
+/// A file's inode, size and change time. A write changes it, unless it goes through a mapping, or a
+/// crash follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp(u64, pub u64, (i64, i64));
 
@@ -70,7 +72,11 @@ impl Drop for AsUser {
 }
 
 fn stamp(found: &Metadata) -> Stamp {
-    Stamp(found.ino(), found.len(), (found.ctime(), found.ctime_nsec()))
+    Stamp(
+        found.ino(),
+        found.len(),
+        (found.ctime(), found.ctime_nsec()),
+    )
 }
 
 fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
@@ -83,7 +89,11 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 fn open_to_write(path: &Path) -> io::Result<File> {
-    File::options().read(true).write(true).custom_flags(nix::libc::O_NOFOLLOW).open(path)
+    File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(nix::libc::O_NOFOLLOW)
+        .open(path)
 }
 
 /// Gives a file the contents of another one. It writes only the pieces that differ.
@@ -93,7 +103,8 @@ fn overwrite(file: &File, wanted: &File) -> io::Result<()> {
     file.set_len(size)?;
     for offset in (0..size).step_by(PIECE_BYTES) {
         let length = (size - offset).min(PIECE_BYTES as u64) as usize;
-        file.read_exact_at(&mut old[..length], offset).and_then(|()| wanted.read_exact_at(&mut new[..length], offset))?;
+        file.read_exact_at(&mut old[..length], offset)
+            .and_then(|()| wanted.read_exact_at(&mut new[..length], offset))?;
         if old[..length] != new[..length] {
             file.write_all_at(&new[..length], offset)?;
         }
@@ -103,9 +114,13 @@ fn overwrite(file: &File, wanted: &File) -> io::Result<()> {
 
 impl Directory {
     pub(super) fn new(root: &str, user: &str) -> io::Result<Directory> {
-        let user = User::from_name(user)?.ok_or_else(|| io::Error::other(format!("this node has no user {user}")))?;
+        let user = User::from_name(user)?
+            .ok_or_else(|| io::Error::other(format!("this node has no user {user}")))?;
         nix::unistd::initgroups(&CString::new(&*user.name)?, user.gid)?;
-        let dir = Directory { root: root.into(), user };
+        let dir = Directory {
+            root: root.into(),
+            user,
+        };
         dir.remove_staging();
         Ok(dir)
     }
@@ -116,7 +131,9 @@ impl Directory {
     }
 
     fn staged(&self, name: &[u8]) -> PathBuf {
-        self.root.join(STAGING).join(blake3::hash(name).to_hex().as_str())
+        self.root
+            .join(STAGING)
+            .join(blake3::hash(name).to_hex().as_str())
     }
 
     fn act(&self) -> AsUser {
@@ -130,38 +147,66 @@ impl Directory {
     }
 
     fn cannot(&self, verb: &str, name: &[u8]) -> impl FnOnce(io::Error) -> io::Error + use<> {
-        failed(format!("user {} cannot {verb} {:?} in its directory", self.user.name, OsStr::from_bytes(name)))
+        failed(format!(
+            "user {} cannot {verb} {:?} in its directory",
+            self.user.name,
+            OsStr::from_bytes(name)
+        ))
     }
 
     pub(super) fn open(&self, name: &[u8]) -> io::Result<File> {
         let _user = self.act();
-        File::options().read(true).custom_flags(nix::libc::O_NOFOLLOW).open(self.path(name)).map_err(self.cannot("read", name))
+        File::options()
+            .read(true)
+            .custom_flags(nix::libc::O_NOFOLLOW)
+            .open(self.path(name))
+            .map_err(self.cannot("read", name))
     }
 
     /// Leaves out other mounts, sockets, pipes and devices.
     pub(super) fn list(&self) -> io::Result<Entries> {
         let (_user, device) = (self.act(), fs::metadata(&self.root)?.dev());
-        let (mut entries, mut todo, mut first_names) = (Entries::new(), vec![PathBuf::new()], BTreeMap::new());
+        let (mut entries, mut todo, mut first_names) =
+            (Entries::new(), vec![PathBuf::new()], BTreeMap::new());
         while let Some(dir) = todo.pop() {
-            for entry in fs::read_dir(self.root.join(&dir)).map_err(self.cannot("list", dir.as_os_str().as_bytes()))? {
+            for entry in fs::read_dir(self.root.join(&dir))
+                .map_err(self.cannot("list", dir.as_os_str().as_bytes()))?
+            {
                 let entry = entry?;
                 let (path, found) = (dir.join(entry.file_name()), entry.metadata()?);
                 let name = path.as_os_str().as_bytes().to_vec();
                 let kind = match found.file_type() {
                     _ if found.dev() != device || name == STAGING.as_bytes() => continue,
                     kind if kind.is_dir() => Kind::Directory,
-                    kind if kind.is_symlink() => Kind::Symlink(fs::read_link(entry.path())?.into_os_string().into_vec()),
+                    kind if kind.is_symlink() => {
+                        Kind::Symlink(fs::read_link(entry.path())?.into_os_string().into_vec())
+                    }
                     kind if !kind.is_file() => continue,
                     _ if found.nlink() == 1 => Kind::File,
-                    _ => match first_names.entry(found.ino()).or_insert_with(|| name.clone()) {
+                    _ => match first_names
+                        .entry(found.ino())
+                        .or_insert_with(|| name.clone())
+                    {
                         first if *first == name => Kind::File,
                         first => Kind::Link(first.clone()),
                     },
                 };
                 todo.extend((kind == Kind::Directory).then_some(path));
-                let (mode, owner, modified) =
-                    (found.mode() & 0o7777, (found.uid(), found.gid()), (found.mtime(), found.mtime_nsec()));
-                entries.insert(name, Entry { kind, stamp: stamp(&found), mode, owner, modified });
+                let (mode, owner, modified) = (
+                    found.mode() & 0o7777,
+                    (found.uid(), found.gid()),
+                    (found.mtime(), found.mtime_nsec()),
+                );
+                entries.insert(
+                    name,
+                    Entry {
+                        kind,
+                        stamp: stamp(&found),
+                        mode,
+                        owner,
+                        modified,
+                    },
+                );
             }
         }
         Ok(entries)
@@ -170,36 +215,77 @@ impl Directory {
     /// Makes all files and names durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         let entries = self.list()?;
-        let names =
-            entries.iter().filter(|(_, entry)| matches!(entry.kind, Kind::File | Kind::Directory)).map(|(name, _)| &name[..]);
-        names.chain([&b"."[..]]).try_for_each(|name| self.open(name)?.sync_all().map_err(self.cannot("flush", name)))
+        let names = entries
+            .iter()
+            .filter(|(_, entry)| matches!(entry.kind, Kind::File | Kind::Directory))
+            .map(|(name, _)| &name[..]);
+        names.chain([&b"."[..]]).try_for_each(|name| {
+            self.open(name)?
+                .sync_all()
+                .map_err(self.cannot("flush", name))
+        })
     }
 
     /// Begins a return to `wanted`. `suspects` have changed without a new stamp.
-    pub(super) fn prepare<'a>(&'a self, wanted: &'a Entries, suspects: &BTreeSet<Vec<u8>>) -> io::Result<Restore<'a>> {
+    pub(super) fn prepare<'a>(
+        &'a self,
+        wanted: &'a Entries,
+        suspects: &BTreeSet<Vec<u8>>,
+    ) -> io::Result<Restore<'a>> {
         self.remove_staging();
         let (present, _user) = (self.list()?, self.act());
         let stays = |name: &Vec<u8>, entry: &Entry| match (present.get(name), &entry.kind) {
-            (Some(Entry { kind: Kind::Directory, .. }), Kind::Directory) => true,
+            (
+                Some(Entry {
+                    kind: Kind::Directory,
+                    ..
+                }),
+                Kind::Directory,
+            ) => true,
             (present, Kind::Link(first)) => present == Some(entry) && !suspects.contains(first),
             (present, _) => present == Some(entry) && !suspects.contains(name),
         };
-        let missing = BTreeMap::from_iter(wanted.iter().filter(|(name, entry)| !stays(name, entry)));
+        let missing =
+            BTreeMap::from_iter(wanted.iter().filter(|(name, entry)| !stays(name, entry)));
         for (name, entry) in missing.iter().filter(|(_, entry)| entry.kind == Kind::File) {
-            let create = |()| File::options().write(true).create_new(true).mode(0o600).open(self.staged(name));
+            let create = |()| {
+                File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o600)
+                    .open(self.staged(name))
+            };
             let file = fs::create_dir_all(self.root.join(STAGING)).and_then(create);
-            file.and_then(|file| file.set_len(entry.stamp.1)).map_err(self.cannot("make a copy of", name))?;
+            file.and_then(|file| file.set_len(entry.stamp.1))
+                .map_err(self.cannot("make a copy of", name))?;
         }
-        Ok(Restore { dir: self, wanted, missing })
+        Ok(Restore {
+            dir: self,
+            wanted,
+            missing,
+        })
     }
 
     /// Gives the entries their owners, modes and times, as far as the user may.
     fn describe(&self, wanted: &Entries) -> io::Result<()> {
         let (present, _user) = (self.list()?, self.act());
-        for (name, entry) in wanted.iter().rev().filter(|(name, entry)| present.get(*name) != Some(entry)) {
-            let (path, time) = (self.path(name), TimeSpec::new(entry.modified.0, entry.modified.1));
+        for (name, entry) in wanted
+            .iter()
+            .rev()
+            .filter(|(name, entry)| present.get(*name) != Some(entry))
+        {
+            let (path, time) = (
+                self.path(name),
+                TimeSpec::new(entry.modified.0, entry.modified.1),
+            );
             let _ = std::os::unix::fs::lchown(&path, Some(entry.owner.0), Some(entry.owner.1));
-            let _ = utimensat(nix::fcntl::AT_FDCWD, &path, &TimeSpec::UTIME_OMIT, &time, UtimensatFlags::NoFollowSymlink);
+            let _ = utimensat(
+                nix::fcntl::AT_FDCWD,
+                &path,
+                &TimeSpec::UTIME_OMIT,
+                &time,
+                UtimensatFlags::NoFollowSymlink,
+            );
             set_mode(&path, entry.mode).map_err(self.cannot("set the mode of", name))?;
         }
         Ok(())
@@ -221,17 +307,33 @@ impl Restore<'_> {
 
     /// Takes a part of a file, if the file needs it.
     pub(super) fn fill(&self, name: &Vec<u8>, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let Some(entry) = self.missing.get(name).filter(|entry| entry.kind == Kind::File) else { return Ok(()) };
-        let (free_space, _user) = (usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX), self.dir.act());
-        let written = self.open(name).and_then(|file| file.write_all_at(&bytes[..bytes.len().min(free_space)], offset));
+        let Some(entry) = self
+            .missing
+            .get(name)
+            .filter(|entry| entry.kind == Kind::File)
+        else {
+            return Ok(());
+        };
+        let (free_space, _user) = (
+            usize::try_from(entry.stamp.1.saturating_sub(offset)).unwrap_or(usize::MAX),
+            self.dir.act(),
+        );
+        let written = self
+            .open(name)
+            .and_then(|file| file.write_all_at(&bytes[..bytes.len().min(free_space)], offset));
         written.map_err(self.dir.cannot("write a copy of", name))
     }
 
-    /// Makes the directory equal to the list. Returns lines for the log about the files that this has taken back.
+    /// Makes the directory equal to the list. Returns lines for the log about the files that this
+    /// has taken back.
     ///
     /// `is_last`: the program has not run since the list, so all newer files are somebody else's.
     pub(super) fn finish(self, is_last: bool) -> io::Result<Vec<String>> {
-        let mut lines = if is_last { self.move_aside()? } else { Vec::new() };
+        let mut lines = if is_last {
+            self.move_aside()?
+        } else {
+            Vec::new()
+        };
         lines.extend(self.replace()?);
         if lines.len() > NAMES_MAX {
             let rest = lines.drain(NAMES_MAX..).count();
@@ -250,14 +352,23 @@ impl Restore<'_> {
         let (present, _user) = (dir.list()?, dir.act());
         let place = (1..)
             .map(|number| format!("{ASIDE}/{number}"))
-            .find(|place| !present.contains_key(place.as_bytes()) && !self.wanted.contains_key(place.as_bytes()));
+            .find(|place| {
+                !present.contains_key(place.as_bytes())
+                    && !self.wanted.contains_key(place.as_bytes())
+            });
         let (place, mut lines) = (PathBuf::from(place.unwrap_or_default()), Vec::new());
         // The entries of a directory move with it.
-        for name in present.keys().filter(|name| self.is_new(name) && dir.path(name).symlink_metadata().is_ok()) {
+        for name in present
+            .keys()
+            .filter(|name| self.is_new(name) && dir.path(name).symlink_metadata().is_ok())
+        {
             let (from, to) = (OsStr::from_bytes(name), place.join(OsStr::from_bytes(name)));
             let made = fs::create_dir_all(dir.root.join(to.parent().unwrap_or(&place)));
-            made.and_then(|()| fs::rename(dir.path(name), dir.root.join(&to))).map_err(dir.cannot("move aside", name))?;
-            lines.push(format!("{from:?} is newer than the checkpoint, and has moved to {to:?}"));
+            made.and_then(|()| fs::rename(dir.path(name), dir.root.join(&to)))
+                .map_err(dir.cannot("move aside", name))?;
+            lines.push(format!(
+                "{from:?} is newer than the checkpoint, and has moved to {to:?}"
+            ));
         }
         Ok(lines)
     }
@@ -265,10 +376,19 @@ impl Restore<'_> {
     fn replace(&self) -> io::Result<Vec<String>> {
         let dir = self.dir;
         let (present, _user) = (dir.list()?, dir.act());
-        for (name, _) in self.missing.iter().filter(|(_, entry)| entry.kind == Kind::File) {
-            self.open(name).and_then(|file| file.sync_data()).map_err(dir.cannot("flush a copy of", name))?;
+        for (name, _) in self
+            .missing
+            .iter()
+            .filter(|(_, entry)| entry.kind == Kind::File)
+        {
+            self.open(name)
+                .and_then(|file| file.sync_data())
+                .map_err(dir.cannot("flush a copy of", name))?;
         }
-        for (name, entry) in present.iter().filter(|(_, entry)| entry.kind == Kind::Directory) {
+        for (name, entry) in present
+            .iter()
+            .filter(|(_, entry)| entry.kind == Kind::Directory)
+        {
             // The directory may be another user's, and need no change.
             let _ = set_mode(&dir.path(name), entry.mode | 0o700);
         }
@@ -277,27 +397,51 @@ impl Restore<'_> {
             Some(wanted) => wanted.kind != Kind::File || entry.kind == Kind::Directory,
             None => self.is_new(name),
         };
-        for (name, entry) in present.iter().rev().filter(|(name, entry)| must_go(name, entry)) {
-            let remove = if entry.kind == Kind::Directory { fs::remove_dir_all } else { fs::remove_file };
+        for (name, entry) in present
+            .iter()
+            .rev()
+            .filter(|(name, entry)| must_go(name, entry))
+        {
+            let remove = if entry.kind == Kind::Directory {
+                fs::remove_dir_all
+            } else {
+                fs::remove_file
+            };
             remove(dir.path(name)).map_err(dir.cannot("remove", name))?;
         }
         let line = |name: &Vec<u8>| match OsStr::from_bytes(name) {
-            path if self.missing.contains_key(name) => Some(format!("{path:?} returns to the checkpoint")),
-            path => self.is_new(name).then(|| format!("{path:?} is newer than the checkpoint, and is deleted")),
+            path if self.missing.contains_key(name) => {
+                Some(format!("{path:?} returns to the checkpoint"))
+            }
+            path => self
+                .is_new(name)
+                .then(|| format!("{path:?} is newer than the checkpoint, and is deleted")),
         };
         let lines = present.keys().filter_map(line).collect();
-        let (links, others): (Vec<_>, Vec<_>) = self.missing.iter().partition(|(_, entry)| matches!(entry.kind, Kind::Link(_)));
+        let (links, others): (Vec<_>, Vec<_>) = self
+            .missing
+            .iter()
+            .partition(|(_, entry)| matches!(entry.kind, Kind::Link(_)));
         for (name, entry) in others.into_iter().chain(links) {
             let path = dir.path(name);
             let made = match &entry.kind {
                 Kind::Directory => fs::create_dir(path),
-                Kind::Symlink(target) => std::os::unix::fs::symlink(OsStr::from_bytes(target), path),
+                Kind::Symlink(target) => {
+                    std::os::unix::fs::symlink(OsStr::from_bytes(target), path)
+                }
                 Kind::Link(first) => fs::hard_link(dir.path(first), path),
                 Kind::File => {
-                    let is_same =
-                        |found: &&Entry| found.stamp.0 == entry.stamp.0 && matches!(found.kind, Kind::File | Kind::Link(_));
-                    match present.get(*name).filter(is_same).and_then(|_| open_to_write(&path).ok()) {
-                        Some(file) => File::open(dir.staged(name)).and_then(|staged| overwrite(&file, &staged)),
+                    let is_same = |found: &&Entry| {
+                        found.stamp.0 == entry.stamp.0
+                            && matches!(found.kind, Kind::File | Kind::Link(_))
+                    };
+                    match present
+                        .get(*name)
+                        .filter(is_same)
+                        .and_then(|_| open_to_write(&path).ok())
+                    {
+                        Some(file) => File::open(dir.staged(name))
+                            .and_then(|staged| overwrite(&file, &staged)),
                         None => fs::rename(dir.staged(name), path),
                     }
                 }
@@ -315,30 +459,64 @@ mod tests {
     #[test]
     fn a_directory_returns_to_its_list() {
         let root = tempfile::tempdir().unwrap();
-        let dir = Directory { root: root.path().into(), user: User::from_uid(Uid::current()).unwrap().unwrap() };
-        let run =
-            |line| assert!(std::process::Command::new("sh").args(["-ec", line]).current_dir(&root).status().unwrap().success());
+        let dir = Directory {
+            root: root.path().into(),
+            user: User::from_uid(Uid::current()).unwrap().unwrap(),
+        };
+        let run = |line| {
+            assert!(
+                std::process::Command::new("sh")
+                    .args(["-ec", line])
+                    .current_dir(&root)
+                    .status()
+                    .unwrap()
+                    .success()
+            )
+        };
         run("mkdir -p d/e; echo old >d/a; ln d/a b; ln -s d/a s; echo same >same; chmod 500 d/e");
         let wanted = dir.list().unwrap();
         run("echo longer >>b; rm s; mkdir -p s/t; rmdir d/e; touch d/e new");
         drop(dir.prepare(&wanted, &BTreeSet::new()).unwrap());
-        assert_eq!(fs::read(root.path().join("b")).unwrap(), b"old\nlonger\n", "an interrupted restore changes nothing");
+        assert_eq!(
+            fs::read(root.path().join("b")).unwrap(),
+            b"old\nlonger\n",
+            "an interrupted restore changes nothing"
+        );
         for _ in 0..2 {
             let restore = dir.prepare(&wanted, &BTreeSet::new()).unwrap();
-            [b"b".to_vec(), b"same".to_vec()].iter().for_each(|name| restore.fill(name, 0, b"old\nmore").unwrap());
+            [b"b".to_vec(), b"same".to_vec()]
+                .iter()
+                .for_each(|name| restore.fill(name, 0, b"old\nmore").unwrap());
             restore.finish(false).unwrap();
         }
         run("grep -q same same; test ! -e .pulsar-restore");
-        let facts = |entries: Entries| Vec::from_iter(entries.into_iter().map(|(name, e)| (name, e.kind, e.mode, e.modified)));
-        assert_eq!(dir.list().unwrap()[&b"b"[..]].stamp.0, wanted[&b"b"[..]].stamp.0, "a changed file keeps its inode");
+        let facts = |entries: Entries| {
+            Vec::from_iter(
+                entries
+                    .into_iter()
+                    .map(|(name, e)| (name, e.kind, e.mode, e.modified)),
+            )
+        };
+        assert_eq!(
+            dir.list().unwrap()[&b"b"[..]].stamp.0,
+            wanted[&b"b"[..]].stamp.0,
+            "a changed file keeps its inode"
+        );
         assert_eq!(facts(dir.list().unwrap()), facts(wanted));
         assert_eq!(fs::read(root.path().join("d/a")).unwrap(), b"old\n");
 
         let wanted = dir.list().unwrap();
         run("mkdir d/new; echo mine >d/new/results");
-        let lines = dir.prepare(&wanted, &BTreeSet::new()).unwrap().finish(true).unwrap();
+        let lines = dir
+            .prepare(&wanted, &BTreeSet::new())
+            .unwrap()
+            .finish(true)
+            .unwrap();
         assert!(lines.len() == 1 && lines[0].contains("d/new"), "{lines:?}");
-        dir.prepare(&wanted, &BTreeSet::new()).unwrap().finish(false).unwrap();
+        dir.prepare(&wanted, &BTreeSet::new())
+            .unwrap()
+            .finish(false)
+            .unwrap();
         run("grep -q mine .pulsar-aside/1/d/new/results; test ! -e d/new");
     }
 }

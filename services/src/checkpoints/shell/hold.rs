@@ -1,12 +1,16 @@
-//! Holds the packets of a service's addresses in the kernel, with two rules of iptables and their queues.
+//! Holds the packets of a service's addresses in the kernel, with two rules of iptables and their
+//! queues.
 //!
-//! The supervisor sets the rules before it adds the addresses, and removes them afterwards. Without a shim, the kernel drops the
-//! packets. So no client gets a reset while its connection is between two programs.
+//! The supervisor sets the rules before it adds the addresses, and removes them afterwards. Without
+//! a shim, the kernel drops the packets. So no client gets a reset while its connection is between
+//! two programs.
 
 use crate::Name;
 use crate::programs::shell::launch::PATH;
 use crate::shell::{failed, printed_by};
-use nix::sys::socket::{self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, sockopt};
+use nix::sys::socket::{
+    self, AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, sockopt,
+};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::IpAddr;
@@ -17,7 +21,8 @@ use std::process::{Command, Stdio};
 const PACKET: u16 = 3 << 8;
 const CONFIGURE: u16 = PACKET | 2;
 const VERDICTS: u16 = PACKET | 3;
-/// The number of packets that may wait in each direction. The kernel drops further ones, and TCP sends them again.
+/// The number of packets that may wait in each direction. The kernel drops further ones, and TCP
+/// sends them again.
 const PACKETS_MAX: u32 = 8192;
 
 /// The rules of one service.
@@ -30,36 +35,63 @@ pub(crate) struct Rules {
 
 fn run(program: &str, words: &str) -> io::Result<()> {
     let mut command = Command::new(program);
-    let output = command.args(words.split(' ')).env("PATH", PATH).stdin(Stdio::null()).output();
-    printed_by(program, output.map_err(failed(format!("--hold needs the program {program}")))?).map(drop)
+    let output = command
+        .args(words.split(' '))
+        .env("PATH", PATH)
+        .stdin(Stdio::null())
+        .output();
+    printed_by(
+        program,
+        output.map_err(failed(format!("--hold needs the program {program}")))?,
+    )
+    .map(drop)
 }
 
 impl Rules {
     pub(crate) fn new(service: &Name, addresses: Vec<IpAddr>) -> Rules {
         let [low, high, ..] = *blake3::hash(service.as_str().as_bytes()).as_bytes();
-        Rules { addresses, queue: u16::from_le_bytes([low, high]).max(1024) & !1 }
+        Rules {
+            addresses,
+            queue: u16::from_le_bytes([low, high]).max(1024) & !1,
+        }
     }
 
-    /// Each rule with its program. The table `mangle` leaves the machine's filters in force. Neighbours need ICMPv6 at once.
+    /// Each rule with its program. The table `mangle` leaves the machine's filters in force.
+    /// Neighbours need ICMPv6 at once.
     fn each(&self, verb: char) -> impl Iterator<Item = (&'static str, String)> {
         self.addresses.iter().flat_map(move |ip| {
-            let (program, icmp) = if ip.is_ipv4() { ("iptables", "icmp") } else { ("ip6tables", "icmpv6") };
+            let (program, icmp) = if ip.is_ipv4() {
+                ("iptables", "icmp")
+            } else {
+                ("ip6tables", "icmpv6")
+            };
             [("OUTPUT -s", self.queue), ("INPUT -d", self.queue + 1)].map(|(side, queue)| {
-                (program, format!("-w 5 -t mangle -{verb} {side} {ip} ! -p {icmp} -j NFQUEUE --queue-num {queue}"))
+                (
+                    program,
+                    format!(
+                        "-w 5 -t mangle -{verb} {side} {ip} ! -p {icmp} -j NFQUEUE --queue-num \
+                         {queue}"
+                    ),
+                )
             })
         })
     }
 
     pub(crate) fn add(&self) -> io::Result<()> {
         self.remove();
-        self.each('I').try_for_each(|(program, words)| run(program, &words))?;
-        // The closing sockets of an earlier program would end the connections that the next one restores.
-        self.addresses.iter().for_each(|ip| _ = run("ss", &format!("--kill --tcp src [{ip}]")));
+        self.each('I')
+            .try_for_each(|(program, words)| run(program, &words))?;
+        // The closing sockets of an earlier program would end the connections that the next one
+        // restores.
+        self.addresses
+            .iter()
+            .for_each(|ip| _ = run("ss", &format!("--kill --tcp src [{ip}]")));
         Ok(())
     }
 
     pub(crate) fn remove(&self) {
-        self.each('D').for_each(|(program, words)| while run(program, &words).is_ok() {});
+        self.each('D')
+            .for_each(|(program, words)| while run(program, &words).is_ok() {});
     }
 }
 
@@ -84,34 +116,64 @@ pub(super) struct Output(u32);
 
 impl Queues {
     pub(super) fn open(rules: &Rules) -> io::Result<Queues> {
-        let socket =
-            socket::socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkNetFilter)?;
+        let socket = socket::socket(
+            AddressFamily::Netlink,
+            SockType::Raw,
+            SockFlag::SOCK_CLOEXEC,
+            SockProtocol::NetlinkNetFilter,
+        )?;
         socket::bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         let _ = socket::setsockopt(&socket, sockopt::RcvBufForce, &(16 << 20));
-        let queues = Queues { socket, first: rules.queue, flows: Default::default() };
+        let queues = Queues {
+            socket,
+            first: rules.queue,
+            flows: Default::default(),
+        };
         for side in 0..2 {
             // Bind the queue, copy no payload, and set its length.
-            let settings: [(u16, &[u8]); 3] =
-                [(1, &[1, 0, 0, 0]), (2, &[0, 0, 0, 0, 1, 0, 0, 0]), (3, &PACKETS_MAX.to_be_bytes())];
-            settings.into_iter().try_for_each(|(attribute, value)| queues.tell(CONFIGURE, side, attribute, value))?;
+            let settings: [(u16, &[u8]); 3] = [
+                (1, &[1, 0, 0, 0]),
+                (2, &[0, 0, 0, 0, 1, 0, 0, 0]),
+                (3, &PACKETS_MAX.to_be_bytes()),
+            ];
+            settings.into_iter().try_for_each(|(attribute, value)| {
+                queues.tell(CONFIGURE, side, attribute, value)
+            })?;
         }
         // Only a failure has an answer. The rules' packets may be there already.
         let mut first = [0; 20];
-        let is_answered =
-            socket::recv(queues.socket.as_raw_fd(), &mut first, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_PEEK).is_ok();
+        let is_answered = socket::recv(
+            queues.socket.as_raw_fd(),
+            &mut first,
+            MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_PEEK,
+        )
+        .is_ok();
         match (is_answered, &first[4..6]) {
-            (true, kind) if kind != PACKET.to_ne_bytes() => {
-                Err(io::Error::other(format!("the kernel refuses the queue {}", rules.queue)))
-            }
+            (true, kind) if kind != PACKET.to_ne_bytes() => Err(io::Error::other(format!(
+                "the kernel refuses the queue {}",
+                rules.queue
+            ))),
             _ => Ok(queues),
         }
     }
 
     fn tell(&self, kind: u16, side: u16, attribute: u16, value: &[u8]) -> io::Result<()> {
         let length = 4 + value.len() as u16;
-        let header = [&(20 + u32::from(length)).to_ne_bytes()[..], &kind.to_ne_bytes(), &1u16.to_ne_bytes(), &[0; 10]].concat();
-        let message =
-            [&header[..], &(self.first + side).to_be_bytes(), &length.to_ne_bytes(), &attribute.to_ne_bytes(), value].concat();
+        let header = [
+            &(20 + u32::from(length)).to_ne_bytes()[..],
+            &kind.to_ne_bytes(),
+            &1u16.to_ne_bytes(),
+            &[0; 10],
+        ]
+        .concat();
+        let message = [
+            &header[..],
+            &(self.first + side).to_be_bytes(),
+            &length.to_ne_bytes(),
+            &attribute.to_ne_bytes(),
+            value,
+        ]
+        .concat();
         Ok(socket::send(self.socket.as_raw_fd(), &message, MsgFlags::empty()).map(drop)?)
     }
 
@@ -121,14 +183,23 @@ impl Queues {
 
     fn accept_up_to(&mut self, side: u16, number: u32) {
         if std::mem::replace(&mut self.flows[usize::from(side)].released, number) != number {
-            let _ = self.tell(VERDICTS, side, 2, [1u32.to_be_bytes(), number.to_be_bytes()].as_flattened());
+            let _ = self.tell(
+                VERDICTS,
+                side,
+                2,
+                [1u32.to_be_bytes(), number.to_be_bytes()].as_flattened(),
+            );
         }
     }
 
     fn receive(&mut self) {
         let mut message = [0; 512];
         loop {
-            match socket::recv(self.socket.as_raw_fd(), &mut message, MsgFlags::MSG_DONTWAIT) {
+            match socket::recv(
+                self.socket.as_raw_fd(),
+                &mut message,
+                MsgFlags::MSG_DONTWAIT,
+            ) {
                 Ok(28..) if message[4..6] == PACKET.to_ne_bytes() => {
                     let side = u16::from_be_bytes([message[18], message[19]]) & 1;
                     self.flows[usize::from(side)].newest =

@@ -16,7 +16,13 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// These devices are the same on all machines.
-const PLAIN_DEVICES: [&str; 5] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom"];
+const PLAIN_DEVICES: [&str; 5] = [
+    "/dev/null",
+    "/dev/zero",
+    "/dev/full",
+    "/dev/random",
+    "/dev/urandom",
+];
 /// The start of a library holds the id of its build.
 const FINGERPRINT_BYTES: u64 = 64 << 10;
 /// The cluster compares at most this many libraries of a program.
@@ -25,19 +31,25 @@ const LIBRARIES_MAX: usize = 400;
 /// Tells two versions of a library apart. The text is empty for a missing file.
 pub(crate) fn fingerprint(path: &str) -> String {
     let read = || {
-        let file = File::options().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)?;
+        let file = File::options()
+            .read(true)
+            .custom_flags(nix::libc::O_NONBLOCK)
+            .open(path)?;
         let (mut hasher, found) = (blake3::Hasher::new(), file.metadata()?);
-        hasher.update(&found.len().to_le_bytes()).update_reader(file.take(if found.is_file() {
-            FINGERPRINT_BYTES
-        } else {
-            0
-        }))?;
+        hasher
+            .update(&found.len().to_le_bytes())
+            .update_reader(file.take(if found.is_file() {
+                FINGERPRINT_BYTES
+            } else {
+                0
+            }))?;
         io::Result::Ok(format!("{:.16}", hasher.finalize().to_hex()))
     };
     read().unwrap_or_default()
 }
 
-/// A lock of `flock` that the program's only process has. The cluster's locks are not the kernel's, so CRIU misses them.
+/// A lock of `flock` that the program's only process has. The cluster's locks are not the kernel's,
+/// so CRIU misses them.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Lock {
     fd: RawFd,
@@ -47,9 +59,13 @@ pub(crate) struct Lock {
 impl Lock {
     /// Takes it again for a restored process.
     pub(super) fn retake(self, pid: i32) -> io::Result<()> {
-        let operation =
-            if self.is_exclusive { FlockOperation::NonBlockingLockExclusive } else { FlockOperation::NonBlockingLockShared };
-        flock(borrow_fd(pid, self.fd)?, operation).map_err(|_| io::Error::other("another program has one of its locks"))
+        let operation = if self.is_exclusive {
+            FlockOperation::NonBlockingLockExclusive
+        } else {
+            FlockOperation::NonBlockingLockShared
+        };
+        flock(borrow_fd(pid, self.fd)?, operation)
+            .map_err(|_| io::Error::other("another program has one of its locks"))
     }
 }
 
@@ -82,7 +98,11 @@ fn processes() -> BTreeMap<i32, (String, i32)> {
         let stat = Stat::of(pid).filter(|stat| stat.state != 'Z')?;
         Some((pid.cast_signed(), (stat.name, stat.parent.cast_signed())))
     };
-    procfs::processes().into_iter().flatten().filter_map(describe).collect()
+    procfs::processes()
+        .into_iter()
+        .flatten()
+        .filter_map(describe)
+        .collect()
 }
 
 /// Whether only the shim's own process lives.
@@ -93,8 +113,13 @@ pub(super) fn is_deserted() -> bool {
 /// Whether the program has begun, and all its processes wait for something.
 pub(crate) fn is_idle() -> bool {
     let sleeps = |pid: &i32| Stat::of(pid.cast_unsigned()).is_some_and(|stat| stat.state == 'S');
-    let has_begun = |pid: &i32| fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.starts_with(b"pulsar-"));
-    processes().keys().filter(|pid| **pid != 1).all(|pid| sleeps(pid) && has_begun(pid))
+    let has_begun = |pid: &i32| {
+        fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.starts_with(b"pulsar-"))
+    };
+    processes()
+        .keys()
+        .filter(|pid| **pid != 1)
+        .all(|pid| sleeps(pid) && has_begun(pid))
 }
 
 impl Bounds<'_> {
@@ -107,33 +132,60 @@ impl Bounds<'_> {
         self.walk(first, criu, lock_on)
     }
 
-    /// Looks for obstacles while the program runs. This leaves out locks, because the probe would take them for a moment.
+    /// Looks for obstacles while the program runs. This leaves out locks, because the probe would
+    /// take them for a moment.
     pub(super) fn search(&self, first: i32) -> io::Result<()> {
         self.walk(first, None, |_| None).map(drop)
     }
 
-    fn walk(&self, first: i32, criu: Option<i32>, lock_on: fn(&Path) -> Option<Option<bool>>) -> io::Result<Findings> {
+    fn walk(
+        &self,
+        first: i32,
+        criu: Option<i32>,
+        lock_on: fn(&Path) -> Option<Option<bool>>,
+    ) -> io::Result<Findings> {
         let all = processes();
-        if let Some((name, _)) =
-            all.iter().find(|(pid, (_, parent))| *parent == 1 && **pid != first && Some(**pid) != criu).map(|(_, own)| own)
+        if let Some((name, _)) = all
+            .iter()
+            .find(|(pid, (_, parent))| *parent == 1 && **pid != first && Some(**pid) != criu)
+            .map(|(_, own)| own)
         {
-            return refuse(format!("its process {name:?} has lost its parent, as daemons do"));
+            return refuse(format!(
+                "its process {name:?} has lost its parent, as daemons do"
+            ));
         }
-        let is_own =
-            |pid: &i32| std::iter::successors(Some(*pid), |pid| Some(all.get(pid)?.1)).take(all.len()).any(|pid| pid == first);
-        let (own, mut found) = (Vec::from_iter(all.keys().copied().filter(is_own)), Findings::default());
+        let is_own = |pid: &i32| {
+            std::iter::successors(Some(*pid), |pid| Some(all.get(pid)?.1))
+                .take(all.len())
+                .any(|pid| pid == first)
+        };
+        let (own, mut found) = (
+            Vec::from_iter(all.keys().copied().filter(is_own)),
+            Findings::default(),
+        );
         for &pid in &own {
             self.inspect_mappings(pid, &mut found)?;
             let mut seen = BTreeSet::new();
-            for entry in fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten() {
-                let (Ok(path), Some(Ok(fd))) = (fs::read_link(entry.path()), entry.file_name().to_str().map(str::parse)) else {
+            for entry in fs::read_dir(format!("/proc/{pid}/fd"))
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
+                let (Ok(path), Some(Ok(fd))) = (
+                    fs::read_link(entry.path()),
+                    entry.file_name().to_str().map(str::parse),
+                ) else {
                     continue;
                 };
                 if !self.has(&path) {
                     self.inspect_outside(pid, fd, &entry.path(), &path, &mut found)?;
                 } else if seen.insert(path.clone()) {
                     match lock_on(&entry.path()) {
-                        Some(_) if own.len() > 1 => return refuse(format!("it has several processes, and a lock on {path:?}")),
+                        Some(_) if own.len() > 1 => {
+                            return refuse(format!(
+                                "it has several processes, and a lock on {path:?}"
+                            ));
+                        }
                         Some(Some(is_exclusive)) => found.locks.push(Lock { fd, is_exclusive }),
                         _ => {}
                     }
@@ -145,9 +197,15 @@ impl Bounds<'_> {
     }
 
     fn inspect_mappings(&self, pid: i32, found: &mut Findings) -> io::Result<()> {
-        let maps = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/maps")).unwrap_or_default()).into_owned();
+        let maps =
+            String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/maps")).unwrap_or_default())
+                .into_owned();
         for line in maps.lines().filter(|line| !line.ends_with(" (deleted)")) {
-            let (Some(rights), Some(path)) = (line.split(' ').nth(1), line.find('/').map(|at| &line[at..])) else { continue };
+            let (Some(rights), Some(path)) =
+                (line.split(' ').nth(1), line.find('/').map(|at| &line[at..]))
+            else {
+                continue;
+            };
             match (self.has(path.as_ref()), rights.ends_with('s')) {
                 (true, true) => _ = found.mapped.insert(path.into()),
                 (true, false) => {}
@@ -160,27 +218,67 @@ impl Bounds<'_> {
         Ok(())
     }
 
-    fn inspect_outside(&self, pid: i32, fd: RawFd, link: &Path, path: &Path, found: &mut Findings) -> io::Result<()> {
-        let (Ok(file), Ok(opened)) = (fs::metadata(link), fs::symlink_metadata(link)) else { return Ok(()) };
+    fn inspect_outside(
+        &self,
+        pid: i32,
+        fd: RawFd,
+        link: &Path,
+        path: &Path,
+        found: &mut Findings,
+    ) -> io::Result<()> {
+        let (Ok(file), Ok(opened)) = (fs::metadata(link), fs::symlink_metadata(link)) else {
+            return Ok(());
+        };
         let kind = file.file_type();
-        if (kind.is_char_device() || kind.is_block_device()) && !PLAIN_DEVICES.iter().any(|plain| path == *plain) {
+        if (kind.is_char_device() || kind.is_block_device())
+            && !PLAIN_DEVICES.iter().any(|plain| path == *plain)
+        {
             return refuse(format!("it has opened the device {path:?}"));
         }
-        // The link has the rights with which the file is open. CRIU keeps the contents of a file without a name.
+        // The link has the rights with which the file is open. CRIU keeps the contents of a file
+        // without a name.
         if kind.is_file() && file.nlink() > 0 && opened.mode() & 0o200 != 0 && path.is_absolute() {
             return refuse(format!("it has opened {path:?} for writing, outside --dir"));
         }
-        if kind.is_file() && file.nlink() > 0 && statfs(link).is_ok_and(|fs| fs.filesystem_type() == FUSE_SUPER_MAGIC) {
-            found.inputs.push(Input { path: path.into(), inode: file.ino(), size: file.len() });
-        } else if kind.is_file() && file.nlink() > 0 && file.blocks() > 0 && found.local_inputs.len() < LIBRARIES_MAX {
+        if kind.is_file()
+            && file.nlink() > 0
+            && statfs(link).is_ok_and(|fs| fs.filesystem_type() == FUSE_SUPER_MAGIC)
+        {
+            found.inputs.push(Input {
+                path: path.into(),
+                inode: file.ino(),
+                size: file.len(),
+            });
+        } else if kind.is_file()
+            && file.nlink() > 0
+            && file.blocks() > 0
+            && found.local_inputs.len() < LIBRARIES_MAX
+        {
             // The files in /proc and /sys have no blocks.
             found.local_inputs.extend(path.to_str().map(str::to_owned));
         }
-        let socket = kind.is_socket().then(|| borrow_fd(pid, fd).ok()).flatten().map(socket2::Socket::from);
-        let ends = socket.filter(|socket| socket.r#type().is_ok_and(|kind| kind == socket2::Type::STREAM));
-        match ends.and_then(|socket| Some((socket.local_addr().ok()?.as_socket()?, socket.peer_addr().ok()?.as_socket()?))) {
+        let socket = kind
+            .is_socket()
+            .then(|| borrow_fd(pid, fd).ok())
+            .flatten()
+            .map(socket2::Socket::from);
+        let ends = socket.filter(|socket| {
+            socket
+                .r#type()
+                .is_ok_and(|kind| kind == socket2::Type::STREAM)
+        });
+        match ends.and_then(|socket| {
+            Some((
+                socket.local_addr().ok()?.as_socket()?,
+                socket.peer_addr().ok()?.as_socket()?,
+            ))
+        }) {
             Some((own, peer)) if !self.addresses.contains(&own.ip().to_canonical()) => {
-                let hint = if self.addresses.is_empty() { "which needs --hold" } else { "which does not use its --ip" };
+                let hint = if self.addresses.is_empty() {
+                    "which needs --hold"
+                } else {
+                    "which does not use its --ip"
+                };
                 refuse(format!("it has a connection with {peer}, {hint}"))
             }
             _ => Ok(()),
@@ -190,11 +288,22 @@ impl Bounds<'_> {
 
 /// Finds a lock on a file. For one of `flock`, the result says whether it is exclusive.
 fn lock_on(link: &Path) -> Option<Option<bool>> {
-    let open = || fs::metadata(link).ok().filter(|file| file.is_file() || file.is_dir()).and_then(|_| File::open(link).ok());
-    let is_refused = |mode| open().is_some_and(|file| matches!(Flock::lock(file, mode), Err((_, nix::Error::EWOULDBLOCK))));
+    let open = || {
+        fs::metadata(link)
+            .ok()
+            .filter(|file| file.is_file() || file.is_dir())
+            .and_then(|_| File::open(link).ok())
+    };
+    let is_refused = |mode| {
+        open().is_some_and(|file| {
+            matches!(Flock::lock(file, mode), Err((_, nix::Error::EWOULDBLOCK)))
+        })
+    };
     if is_refused(FlockArg::LockExclusiveNonblock) {
         return Some(Some(is_refused(FlockArg::LockSharedNonblock)));
     }
     let whole = rustix::process::Flock::from(rustix::process::FlockType::WriteLock);
-    rustix::process::fcntl_getlk(open()?, &whole).ok()?.map(|_| None)
+    rustix::process::fcntl_getlk(open()?, &whole)
+        .ok()?
+        .map(|_| None)
 }

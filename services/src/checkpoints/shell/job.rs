@@ -21,12 +21,19 @@ pub(super) fn set_next_pid(pid: i32) -> io::Result<()> {
 }
 
 pub(super) fn open_process(pid: i32) -> io::Result<OwnedFd> {
-    Ok(pidfd_open(rustix::process::Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?, PidfdFlags::empty())?)
+    Ok(pidfd_open(
+        rustix::process::Pid::from_raw(pid).ok_or(io::ErrorKind::InvalidInput)?,
+        PidfdFlags::empty(),
+    )?)
 }
 
 /// Copies a descriptor of another process.
 pub(super) fn borrow_fd(pid: i32, fd: RawFd) -> io::Result<OwnedFd> {
-    Ok(pidfd_getfd(open_process(pid)?, fd, PidfdGetfdFlags::empty())?)
+    Ok(pidfd_getfd(
+        open_process(pid)?,
+        fd,
+        PidfdGetfdFlags::empty(),
+    )?)
 }
 
 /// Dropping it kills all processes of the shim, except the shim's own.
@@ -42,17 +49,39 @@ impl Job {
     pub(crate) fn start(plan: &Plan, input: Stdio, output: Stdio) -> io::Result<Job> {
         // Without this right, the shim only cannot restore.
         let _ = set_next_pid(FIRST);
-        Job::adopt(command(launch::INSIDE, plan)?.stdin(input).stdout(output).spawn()?.id().cast_signed())
+        Job::adopt(
+            command(launch::INSIDE, plan)?
+                .stdin(input)
+                .stdout(output)
+                .spawn()?
+                .id()
+                .cast_signed(),
+        )
     }
 
     pub(crate) fn start_second(plan: &Plan, input: Stdio, output: Stdio) -> io::Result<Job> {
-        let pid = command(launch::INSIDE, plan)?.stdin(input).stdout(output).spawn()?.id().cast_signed();
-        Ok(Job { pid, process: open_process(pid)?, status: None, is_second: true })
+        let pid = command(launch::INSIDE, plan)?
+            .stdin(input)
+            .stdout(output)
+            .spawn()?
+            .id()
+            .cast_signed();
+        Ok(Job {
+            pid,
+            process: open_process(pid)?,
+            status: None,
+            is_second: true,
+        })
     }
 
     /// Takes over a child of this process.
     pub(super) fn adopt(pid: i32) -> io::Result<Job> {
-        Ok(Job { pid, process: open_process(pid)?, status: None, is_second: false })
+        Ok(Job {
+            pid,
+            process: open_process(pid)?,
+            status: None,
+            is_second: false,
+        })
     }
 
     /// The descriptor that shows the end of the first process.
@@ -60,13 +89,20 @@ impl Job {
         self.process.as_fd()
     }
 
-    /// The end of the first process. This also reaps the orphans, so no other child of the shim may run.
+    /// The end of the first process. This also reaps the orphans, so no other child of the shim may
+    /// run.
     pub(crate) fn status(&mut self) -> Option<ExitStatus> {
         let whom = self.is_second.then(|| Pid::from_raw(self.pid));
-        while let Ok(ended @ (WaitStatus::Exited(..) | WaitStatus::Signaled(..))) = waitpid(whom, Some(WaitPidFlag::WNOHANG)) {
+        while let Ok(ended @ (WaitStatus::Exited(..) | WaitStatus::Signaled(..))) =
+            waitpid(whom, Some(WaitPidFlag::WNOHANG))
+        {
             self.status = match ended {
-                WaitStatus::Exited(pid, code) if pid.as_raw() == self.pid => Some(ExitStatus::from_raw(code << 8)),
-                WaitStatus::Signaled(pid, signal, _) if pid.as_raw() == self.pid => Some(ExitStatus::from_raw(signal as i32)),
+                WaitStatus::Exited(pid, code) if pid.as_raw() == self.pid => {
+                    Some(ExitStatus::from_raw(code << 8))
+                }
+                WaitStatus::Signaled(pid, signal, _) if pid.as_raw() == self.pid => {
+                    Some(ExitStatus::from_raw(signal as i32))
+                }
                 _ => self.status,
             };
         }

@@ -1,7 +1,8 @@
 //! The shim of a service with `--keep` or `--hold`.
 //!
 //! Invariants:
-//! - The program starts only when a checkpoint of its directory is durable. So every later start finds the directory's old state.
+//! - The program starts only when a checkpoint of its directory is durable. So every later start
+//!   finds the directory's old state.
 //! - Memory and directory of a checkpoint show one moment, at which the program stands still.
 //! - A packet leaves only when a checkpoint is durable that has begun after it.
 
@@ -34,7 +35,8 @@ const BLOCK_BYTES: usize = 4096;
 const READ_BYTES: u64 = 1 << 20;
 /// The size of a part.
 const PART_BYTES: usize = 4 << 20;
-/// The shim keeps this much of the directory's changes in memory. For more, the program waits until the daemon has taken them.
+/// The shim keeps this much of the directory's changes in memory. For more, the program waits until
+/// the daemon has taken them.
 const KEPT_BYTES: usize = 256 << 20;
 /// The first checkpoint comes this early, so that an obstacle shows at once.
 const FIRST: Duration = Duration::from_millis(700);
@@ -42,9 +44,11 @@ const FIRST: Duration = Duration::from_millis(700);
 const STRETCH: u32 = 9;
 /// The longest pause after a failed checkpoint, without and with packets that wait.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(200));
-/// The pause between two searches for obstacles, so that `move` knows of one long before the next checkpoint.
+/// The pause between two searches for obstacles, so that `move` knows of one long before the next
+/// checkpoint.
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
-/// How long the last checkpoint waits for a new obstacle to pass, and how long a program may take to end.
+/// How long the last checkpoint waits for a new obstacle to pass, and how long a program may take
+/// to end.
 const GRACE: Duration = Duration::from_secs(3);
 /// A reply mostly follows the acknowledgement of its request within this time.
 const GATHER: Duration = Duration::from_millis(2);
@@ -87,7 +91,9 @@ fn gone() -> io::Error {
 }
 
 fn sums_of(bytes: &[u8]) -> impl Iterator<Item = [u8; 16]> {
-    bytes.chunks(BLOCK_BYTES).filter_map(|block| blake3::hash(block).as_bytes().first_chunk().copied())
+    bytes
+        .chunks(BLOCK_BYTES)
+        .filter_map(|block| blake3::hash(block).as_bytes().first_chunk().copied())
 }
 
 fn digest(sums: &[[u8; 16]]) -> [u8; 32] {
@@ -104,9 +110,20 @@ fn digest_of(file: &File) -> io::Result<[u8; 32]> {
 }
 
 impl Draft {
-    /// Adds the blocks of a file that have changed. Sends them as soon as more than `kept` bytes wait. Returns the file's size.
-    fn add(&mut self, blob: Blob, file: &File, kept: usize, daemon: &mut Daemon) -> io::Result<u64> {
-        let (old, mut sums, mut offset) = (self.before.sums.remove(&blob).unwrap_or_default(), Vec::new(), 0);
+    /// Adds the blocks of a file that have changed. Sends them as soon as more than `kept` bytes
+    /// wait. Returns the file's size.
+    fn add(
+        &mut self,
+        blob: Blob,
+        file: &File,
+        kept: usize,
+        daemon: &mut Daemon,
+    ) -> io::Result<u64> {
+        let (old, mut sums, mut offset) = (
+            self.before.sums.remove(&blob).unwrap_or_default(),
+            Vec::new(),
+            0,
+        );
         let zeros = sums_of(&[0; BLOCK_BYTES]).next();
         loop {
             let mut bytes = Vec::with_capacity(READ_BYTES as usize);
@@ -116,13 +133,25 @@ impl Draft {
             }
             let first = sums.len();
             sums.extend(sums_of(&bytes));
-            let is_known = |at: usize| if self.is_whole { Some(sums[at]) == zeros } else { old.get(at) == Some(&sums[at]) };
+            let is_known = |at: usize| {
+                if self.is_whole {
+                    Some(sums[at]) == zeros
+                } else {
+                    old.get(at) == Some(&sums[at])
+                }
+            };
             let changed = Vec::from_iter((first..sums.len()).filter(|at| !is_known(*at)));
             for run in changed.chunk_by(|a, b| a + 1 == *b) {
                 let start = (run[0] - first) * BLOCK_BYTES;
-                let bytes = Bytes::copy_from_slice(&bytes[start..bytes.len().min(start + run.len() * BLOCK_BYTES)]);
+                let bytes = Bytes::copy_from_slice(
+                    &bytes[start..bytes.len().min(start + run.len() * BLOCK_BYTES)],
+                );
                 self.bytes += bytes.len();
-                self.pieces.push(Piece { blob: blob.clone(), offset: offset + start as u64, bytes });
+                self.pieces.push(Piece {
+                    blob: blob.clone(),
+                    offset: offset + start as u64,
+                    bytes,
+                });
             }
             offset += bytes.len() as u64;
             if self.bytes > kept {
@@ -132,7 +161,13 @@ impl Draft {
     }
 
     fn send(&mut self, commit: Option<Commit>, daemon: &mut Daemon) -> io::Result<()> {
-        let (mut part, mut bytes) = (Part { opening: self.opening.take(), ..Part::default() }, 0);
+        let (mut part, mut bytes) = (
+            Part {
+                opening: self.opening.take(),
+                ..Part::default()
+            },
+            0,
+        );
         for piece in std::mem::take(&mut self.pieces) {
             if bytes >= PART_BYTES {
                 daemon.send(&FromShim::Part(std::mem::take(&mut part)));
@@ -142,14 +177,28 @@ impl Draft {
             part.pieces.push(piece);
         }
         self.bytes = 0;
-        daemon.send(&FromShim::Part(Part { commit, ..part })).then_some(()).ok_or_else(gone)
+        daemon
+            .send(&FromShim::Part(Part { commit, ..part }))
+            .then_some(())
+            .ok_or_else(gone)
     }
 
-    fn add_directory(&mut self, dir: &Directory, found: &Findings, daemon: &mut Daemon) -> io::Result<()> {
-        let inside = found.mapped.iter().filter_map(|path| path.strip_prefix(&dir.root).ok());
-        let mut mapped = BTreeSet::from_iter(inside.map(|path| path.as_os_str().as_encoded_bytes().to_vec()));
+    fn add_directory(
+        &mut self,
+        dir: &Directory,
+        found: &Findings,
+        daemon: &mut Daemon,
+    ) -> io::Result<()> {
+        let inside = found
+            .mapped
+            .iter()
+            .filter_map(|path| path.strip_prefix(&dir.root).ok());
+        let mut mapped =
+            BTreeSet::from_iter(inside.map(|path| path.as_os_str().as_encoded_bytes().to_vec()));
         // A store into a mapping reaches the file only with its page.
-        mapped.iter().try_for_each(|name| dir.open(name)?.sync_data())?;
+        mapped
+            .iter()
+            .try_for_each(|name| dir.open(name)?.sync_data())?;
         let entries = dir.list()?;
         for (name, entry) in &entries {
             if let Kind::Link(first) = &entry.kind
@@ -165,7 +214,11 @@ impl Draft {
             } else {
                 self.add(blob.clone(), &dir.open(name)?, KEPT_BYTES, daemon)?;
             }
-            self.manifest.digests.extend(self.sums.get(&blob).map(|sums| (name.clone(), digest(sums))));
+            self.manifest.digests.extend(
+                self.sums
+                    .get(&blob)
+                    .map(|sums| (name.clone(), digest(sums))),
+            );
         }
         self.manifest.entries = Some(entries);
         Ok(())
@@ -191,11 +244,23 @@ struct Shim<'a> {
     is_asked: bool,
 }
 
-pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules: Option<&Rules>) -> io::Result<()> {
+pub(super) fn run(
+    address: &Address,
+    plan: &Plan,
+    every: Option<Duration>,
+    rules: Option<&Rules>,
+) -> io::Result<()> {
     let daemon = Daemon::listen(address)?;
     furnish()?;
-    let dir = plan.dir.as_ref().map(|dir| Directory::new(dir, &plan.user)).transpose()?;
-    let queues = rules.map(Queues::open).transpose().map_err(failed("cannot hold its packets"))?;
+    let dir = plan
+        .dir
+        .as_ref()
+        .map(|dir| Directory::new(dir, &plan.user))
+        .transpose()?;
+    let queues = rules
+        .map(Queues::open)
+        .transpose()
+        .map_err(failed("cannot hold its packets"))?;
     let criu = Criu::new(rules.is_some())?;
     let mut shim = Shim {
         address,
@@ -217,7 +282,12 @@ pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules
     while shim.stage == Some(Stage::Done) && !must_end() {
         shim.look_around(TICK, None);
         // The end of the program is durable, so its last packets may leave.
-        shim.queues.iter_mut().for_each(|queues| queues.admit().into_iter().for_each(|output| queues.release(output)));
+        shim.queues.iter_mut().for_each(|queues| {
+            queues
+                .admit()
+                .into_iter()
+                .for_each(|output| queues.release(output))
+        });
     }
     Ok(())
 }
@@ -225,13 +295,26 @@ pub(super) fn run(address: &Address, plan: &Plan, every: Option<Duration>, rules
 impl<'a> Shim<'a> {
     /// Waits for any event, and greets a new daemon.
     fn look_around(&mut self, time: Duration, job: Option<&Job>) {
-        let (supervisor, packets) =
-            (io::stdout(), self.queues.as_ref().filter(|_| self.stage > Some(Stage::Unborn)).map(Queues::fd));
+        let (supervisor, packets) = (
+            io::stdout(),
+            self.queues
+                .as_ref()
+                .filter(|_| self.stage > Some(Stage::Unborn))
+                .map(Queues::fd),
+        );
         let supervisor = (!must_end()).then(|| supervisor.as_fd());
-        wait_for(self.daemon.fds().chain(supervisor).chain(packets).chain(job.map(Job::fd)), time);
+        wait_for(
+            self.daemon
+                .fds()
+                .chain(supervisor)
+                .chain(packets)
+                .chain(job.map(Job::fd)),
+            time,
+        );
         if self.daemon.accept() {
             self.stored = None;
-            self.daemon.send(&FromShim::Hello(self.address.born, self.stage));
+            self.daemon
+                .send(&FromShim::Hello(self.address.born, self.stage));
         } else if self.stage.is_some() && self.daemon.has_message() {
             match self.daemon.receive() {
                 Some(ToShim::Obsolete) => self.is_obsolete = true,
@@ -241,7 +324,8 @@ impl<'a> Shim<'a> {
         }
     }
 
-    /// Starts or restores the program. `None` if it is done, or the supervisor has asked for the end.
+    /// Starts or restores the program. `None` if it is done, or the supervisor has asked for the
+    /// end.
     fn begin(&mut self, criu: &Criu) -> io::Result<Option<Job>> {
         while !must_end() {
             self.look_around(TICK, None);
@@ -254,39 +338,72 @@ impl<'a> Shim<'a> {
                 Some(ToShim::Begin(None)) => self.stage = Some(Stage::Unborn),
                 Some(ToShim::Begin(Some(commit))) => match self.restore(criu, &commit) {
                     Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
-                    Err(error) => return Err(io::Error::other(Reason::CannotRestore(error.to_string()).to_string())),
+                    Err(error) => {
+                        return Err(io::Error::other(
+                            Reason::CannotRestore(error.to_string()).to_string(),
+                        ));
+                    }
                     Ok(None) if commit.stage == Stage::Unborn => {}
                     Ok(job) => return Ok(job),
                 },
                 _ => {}
             }
         }
-        (!must_end()).then(|| Job::start(self.plan, std::process::Stdio::null(), io::stderr().into())).transpose()
+        (!must_end())
+            .then(|| Job::start(self.plan, std::process::Stdio::null(), io::stderr().into()))
+            .transpose()
     }
 
     fn restore(&mut self, criu: &Criu, commit: &Commit) -> io::Result<Option<Job>> {
-        let (manifest, rest): (Manifest, _) = postcard::take_from_bytes(&commit.manifest).map_err(io::Error::other)?;
+        let (manifest, rest): (Manifest, _) =
+            postcard::take_from_bytes(&commit.manifest).map_err(io::Error::other)?;
         let is_last = postcard::from_bytes(rest).unwrap_or(false);
-        if let Some((path, _)) = commit.libraries.iter().find(|(path, known)| fingerprint(path) != **known) {
-            return Err(io::Error::other(format!("this node has another version of {path:?}")));
+        if let Some((path, _)) = commit
+            .libraries
+            .iter()
+            .find(|(path, known)| fingerprint(path) != **known)
+        {
+            return Err(io::Error::other(format!(
+                "this node has another version of {path:?}"
+            )));
         }
-        let dir = self.dir.as_ref().zip(manifest.entries.as_ref()).map(|(dir, entries)| {
-            let differs = |name: &[u8], known| dir.open(name).and_then(|file| digest_of(&file)).ok() != Some(known);
-            let changed = manifest.digests.iter().filter(|(name, known)| differs(name, **known));
-            dir.prepare(entries, &changed.map(|(name, _)| name.clone()).collect())
-        });
+        let dir = self
+            .dir
+            .as_ref()
+            .zip(manifest.entries.as_ref())
+            .map(|(dir, entries)| {
+                let differs = |name: &[u8], known| {
+                    dir.open(name).and_then(|file| digest_of(&file)).ok() != Some(known)
+                };
+                let changed = manifest
+                    .digests
+                    .iter()
+                    .filter(|(name, known)| differs(name, **known));
+                dir.prepare(entries, &changed.map(|(name, _)| name.clone()).collect())
+            });
         let dir = dir.transpose()?;
         criu.clear()?;
         let create = |name: &str| File::create_new(criu.images.join(name.replace('/', "_")));
-        let images = manifest.images.iter().map(|(name, size)| create(name).map(|file| (name, (file, *size))));
+        let images = manifest
+            .images
+            .iter()
+            .map(|(name, size)| create(name).map(|file| (name, (file, *size))));
         let images = images.collect::<io::Result<BTreeMap<_, _>>>()?;
         loop {
-            let Some(ToShim::Part(part)) = self.daemon.receive() else { return Err(gone()) };
-            for Piece { blob, offset, bytes } in part.pieces {
+            let Some(ToShim::Part(part)) = self.daemon.receive() else {
+                return Err(gone());
+            };
+            for Piece {
+                blob,
+                offset,
+                bytes,
+            } in part.pieces
+            {
                 match (blob, &dir) {
-                    (Blob::Image(name), _) => {
-                        images.get(&name).iter().try_for_each(|(file, _)| file.write_all_at(&bytes, offset))?
-                    }
+                    (Blob::Image(name), _) => images
+                        .get(&name)
+                        .iter()
+                        .try_for_each(|(file, _)| file.write_all_at(&bytes, offset))?,
                     (Blob::File(name), Some(dir)) => dir.fill(&name, offset, &bytes)?,
                     _ => {}
                 }
@@ -295,15 +412,34 @@ impl<'a> Shim<'a> {
                 break;
             }
         }
-        images.into_values().try_for_each(|(file, size)| file.set_len(size))?;
-        for line in dir.map(|dir| dir.finish(is_last)).transpose()?.into_iter().flatten() {
+        images
+            .into_values()
+            .try_for_each(|(file, size)| file.set_len(size))?;
+        for line in dir
+            .map(|dir| dir.finish(is_last))
+            .transpose()?
+            .into_iter()
+            .flatten()
+        {
             eprintln!("pulsar: {line}");
         }
         lend_stderr(&self.plan.user)?;
-        let retake = || manifest.locks.iter().try_for_each(|lock| lock.retake(manifest.pid));
-        let restore = || criu.restore(manifest.pid, &[(&manifest.output, io::stderr().as_fd())], retake);
+        let retake = || {
+            manifest
+                .locks
+                .iter()
+                .try_for_each(|lock| lock.retake(manifest.pid))
+        };
+        let restore = || {
+            criu.restore(
+                manifest.pid,
+                &[(&manifest.output, io::stderr().as_fd())],
+                retake,
+            )
+        };
         let job = (commit.stage == Stage::Alive).then(restore).transpose()?;
-        job.iter().for_each(|_| eprintln!("pulsar: the program continues from its checkpoint"));
+        job.iter()
+            .for_each(|_| eprintln!("pulsar: the program continues from its checkpoint"));
         self.stage = Some(commit.stage);
         self.daemon.send(&FromShim::Restored(commit.stage));
         Ok(job)
@@ -313,14 +449,25 @@ impl<'a> Shim<'a> {
     fn live(&mut self, criu: &Criu, mut job: Job) -> io::Result<()> {
         // After a restore, the newest checkpoint is as good as a new one.
         let mut has_checkpoint = self.stage.replace(Stage::Alive) == Some(Stage::Alive);
-        let (now, first) = (Instant::now(), if has_checkpoint { self.every } else { Some(FIRST) });
-        let (mut due, mut again, mut search, mut trouble) = (first.map(|time| now + time), now, now + SEARCH_EVERY, None);
+        let (now, first) = (
+            Instant::now(),
+            if has_checkpoint {
+                self.every
+            } else {
+                Some(FIRST)
+            },
+        );
+        let (mut due, mut again, mut search, mut trouble) =
+            (first.map(|time| now + time), now, now + SEARCH_EVERY, None);
         let mut last_chance = None;
         loop {
             if let Some(status) = job.status() {
                 return self.finish(job, status, has_checkpoint);
             }
-            let (is_last, has_output) = (must_end(), self.queues.as_mut().and_then(Queues::admit).is_some());
+            let (is_last, has_output) = (
+                must_end(),
+                self.queues.as_mut().and_then(Queues::admit).is_some(),
+            );
             if is_last && self.is_obsolete {
                 job.ask_to_end(GRACE);
                 break;
@@ -332,11 +479,15 @@ impl<'a> Shim<'a> {
             if std::mem::take(&mut self.is_asked) {
                 due = Some(now);
             }
-            let is_due = due.is_some_and(|due| due <= Instant::now()) || has_output && again <= Instant::now();
+            let is_due = due.is_some_and(|due| due <= Instant::now())
+                || has_output && again <= Instant::now();
             if self.daemon.stream.is_none() || self.is_obsolete || !is_last && !is_due {
                 let was_connected = self.daemon.stream.is_some();
                 self.look_around(
-                    due.map_or(TICK, |due| due.saturating_duration_since(Instant::now()).clamp(GATHER, TICK)),
+                    due.map_or(TICK, |due| {
+                        due.saturating_duration_since(Instant::now())
+                            .clamp(GATHER, TICK)
+                    }),
                     Some(&job),
                 );
                 if let Some(why) = trouble.clone().filter(|_| !was_connected) {
@@ -345,14 +496,27 @@ impl<'a> Shim<'a> {
                 continue;
             }
             // An obstacle that is still there needs no halt of the program.
-            let (began, searched) = (Instant::now(), trouble.iter().try_for_each(|_| self.bounds().search(job.pid)));
+            let (began, searched) = (
+                Instant::now(),
+                trouble
+                    .iter()
+                    .try_for_each(|_| self.bounds().search(job.pid)),
+            );
             let result = searched.and_then(|()| self.checkpoint(criu, &job, is_last));
             let rested = Instant::now() + STRETCH * began.elapsed();
             search = search.max(rested);
             match result {
                 Ok(_) if is_last => break,
-                Ok(next_in) => (due, trouble, has_checkpoint) = (next_in.map(|time| Instant::now() + time), None, true),
-                Err(error) if error.kind() == io::ErrorKind::NotConnected || job.status_soon().is_some() => due = Some(rested),
+                Ok(next_in) => {
+                    (due, trouble, has_checkpoint) =
+                        (next_in.map(|time| Instant::now() + time), None, true)
+                }
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotConnected
+                        || job.status_soon().is_some() =>
+                {
+                    due = Some(rested)
+                }
                 Err(error) => {
                     let why = log::printable(&error.to_string());
                     let known = trouble.replace(why.clone());
@@ -361,11 +525,16 @@ impl<'a> Shim<'a> {
                     }
                     self.daemon.send(&FromShim::Trouble(why));
                     let may_pass = known.is_none() && error.kind() != io::ErrorKind::StorageFull;
-                    if is_last && *last_chance.get_or_insert(if may_pass { began + GRACE } else { began }) <= began {
+                    if is_last
+                        && *last_chance.get_or_insert(if may_pass { began + GRACE } else { began })
+                            <= began
+                    {
                         eprintln!("pulsar: the work since the last good checkpoint is lost");
                         break;
                     }
-                    due = Some(rested.max(Instant::now() + self.every.unwrap_or(AGAIN.0).min(AGAIN.0)));
+                    due = Some(
+                        rested.max(Instant::now() + self.every.unwrap_or(AGAIN.0).min(AGAIN.0)),
+                    );
                     again = Instant::now() + AGAIN.1;
                     std::thread::sleep(if is_last { AGAIN.1 } else { Duration::ZERO });
                 }
@@ -383,17 +552,26 @@ impl<'a> Shim<'a> {
             job.status();
             std::thread::sleep(GATHER);
         }
-        // A daemon leaves its first process at once. A job that ends later may only have forgotten a helper.
+        // A daemon leaves its first process at once. A job that ends later may only have forgotten
+        // a helper.
         let failure = match (status.success(), has_checkpoint || is_deserted()) {
             (true, true) => None,
             (true, false) => Some("has exited with code 0, but must stay in the foreground".into()),
             (false, _) => Some(describe(status)),
         };
         drop(job);
-        // A program that refuses to begin waits for a correction in its directory, which a restore would take back.
+        // A program that refuses to begin waits for a correction in its directory, which a restore
+        // would take back.
         if failure.is_none() || !has_checkpoint && status.code().is_some() {
-            self.dir.iter().try_for_each(Directory::sync).map_err(failed("has ended, but its results are not durable"))?;
-            let stage = if failure.is_none() { Stage::Done } else { Stage::Unborn };
+            self.dir
+                .iter()
+                .try_for_each(Directory::sync)
+                .map_err(failed("has ended, but its results are not durable"))?;
+            let stage = if failure.is_none() {
+                Stage::Done
+            } else {
+                Stage::Unborn
+            };
             self.stored = None;
             while !self.is_obsolete && !self.store_bare(stage, false)? {
                 self.look_around(TICK, None);
@@ -405,14 +583,29 @@ impl<'a> Shim<'a> {
 
     fn bounds(&self) -> Bounds<'a> {
         let addresses = self.rules.map_or(&[][..], |rules| &rules.addresses);
-        Bounds { dir: self.plan.dir.as_ref().map(Path::new), addresses }
+        Bounds {
+            dir: self.plan.dir.as_ref().map(Path::new),
+            addresses,
+        }
     }
 
     fn draft(&mut self) -> Draft {
         let is_whole = self.stored.is_none();
-        let opening = Some(if is_whole { Opening::Whole } else { Opening::Changes });
+        let opening = Some(if is_whole {
+            Opening::Whole
+        } else {
+            Opening::Changes
+        });
         let before = self.stored.take().unwrap_or_default();
-        Draft { before, sums: BTreeMap::new(), opening, is_whole, pieces: Vec::new(), bytes: 0, manifest: Manifest::default() }
+        Draft {
+            before,
+            sums: BTreeMap::new(),
+            opening,
+            is_whole,
+            pieces: Vec::new(),
+            bytes: 0,
+            manifest: Manifest::default(),
+        }
     }
 
     /// Stores a checkpoint without a program. Returns false if that needs another attempt.
@@ -421,7 +614,9 @@ impl<'a> Shim<'a> {
             return Ok(false);
         }
         let (mut draft, dir) = (self.draft(), self.dir.as_ref().filter(|_| with_directory));
-        let added = dir.iter().try_for_each(|dir| draft.add_directory(dir, &Findings::default(), &mut self.daemon));
+        let added = dir
+            .iter()
+            .try_for_each(|dir| draft.add_directory(dir, &Findings::default(), &mut self.daemon));
         self.libraries.clear();
         match added.and_then(|()| self.commit(draft, stage, None)) {
             Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
@@ -429,29 +624,47 @@ impl<'a> Shim<'a> {
         }
     }
 
-    /// Returns the time until the next checkpoint. After the last one, the program takes no further step.
-    fn checkpoint(&mut self, criu: &Criu, job: &Job, is_last: bool) -> io::Result<Option<Duration>> {
+    /// Returns the time until the next checkpoint. After the last one, the program takes no further
+    /// step.
+    fn checkpoint(
+        &mut self,
+        criu: &Criu,
+        job: &Job,
+        is_last: bool,
+    ) -> io::Result<Option<Duration>> {
         self.queues.iter().for_each(|_| std::thread::sleep(GATHER));
         let (output, began) = (self.queues.as_mut().and_then(Queues::admit), Instant::now());
         let bounds = self.bounds();
         self.daemon.send(&FromShim::Begun);
         // CRIU's own words seldom name the obstacle.
-        let halted = criu.dump(job).map_err(|error| bounds.inspect(job.pid, None).err().unwrap_or(error))?;
-        let captured = bounds.inspect(job.pid, Some(halted.pid())).and_then(|found| {
-            let mut draft = self.draft();
-            self.dir.iter().try_for_each(|dir| draft.add_directory(dir, &found, &mut self.daemon))?;
-            Ok((draft, found))
-        });
+        let halted = criu
+            .dump(job)
+            .map_err(|error| bounds.inspect(job.pid, None).err().unwrap_or(error))?;
+        let captured = bounds
+            .inspect(job.pid, Some(halted.pid()))
+            .and_then(|found| {
+                let mut draft = self.draft();
+                self.dir
+                    .iter()
+                    .try_for_each(|dir| draft.add_directory(dir, &found, &mut self.daemon))?;
+                Ok((draft, found))
+            });
         let (halted, (draft, found)) = match captured {
             Ok(captured) if is_last => (Some(halted), captured),
-            captured => halted.resume().and(captured).map(|captured| (None, captured))?,
+            captured => halted
+                .resume()
+                .and(captured)
+                .map(|captured| (None, captured))?,
         };
         let next_in = self.every.map(|every| every.max(STRETCH * began.elapsed()));
         if let Err(error) = self.store_images(criu, draft, found, job, next_in) {
             halted.map(criu::Halted::resume);
             return Err(error);
         }
-        self.queues.iter_mut().zip(output).for_each(|(queues, output)| queues.release(output));
+        self.queues
+            .iter_mut()
+            .zip(output)
+            .for_each(|(queues, output)| queues.release(output));
         Ok(next_in)
     }
 
@@ -466,29 +679,76 @@ impl<'a> Shim<'a> {
         self.queues.as_mut().map(Queues::admit);
         inputs::note(&criu.images, &found.inputs)?;
         for entry in fs::read_dir(&criu.images)? {
-            let (name, path) = entry.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))?;
-            let size = draft.add(Blob::Image(name.clone()), &File::open(&path)?, PART_BYTES, &mut self.daemon)?;
+            let (name, path) = entry.map(|entry| {
+                (
+                    entry.file_name().to_string_lossy().into_owned(),
+                    entry.path(),
+                )
+            })?;
+            let size = draft.add(
+                Blob::Image(name.clone()),
+                &File::open(&path)?,
+                PART_BYTES,
+                &mut self.daemon,
+            )?;
             draft.manifest.images.insert(name, size);
             fs::remove_file(path)?;
         }
         let manifest = &mut draft.manifest;
-        (manifest.pid, manifest.output, manifest.locks) = (job.pid, criu::label(io::stderr().as_fd())?, found.locks);
+        (manifest.pid, manifest.output, manifest.locks) =
+            (job.pid, criu::label(io::stderr().as_fd())?, found.locks);
         // An upgrade that replaces a library also takes it off this list.
         let mut known = std::mem::take(&mut self.libraries);
-        let described = |path: String| known.remove_entry(&path).unwrap_or_else(|| (path.clone(), fingerprint(&path)));
+        let described = |path: String| {
+            known
+                .remove_entry(&path)
+                .unwrap_or_else(|| (path.clone(), fingerprint(&path)))
+        };
         self.libraries = found.libraries.into_iter().map(described).collect();
-        self.libraries.extend(found.local_inputs.into_iter().map(|path| (path.clone(), fingerprint(&path))));
+        self.libraries.extend(
+            found
+                .local_inputs
+                .into_iter()
+                .map(|path| (path.clone(), fingerprint(&path))),
+        );
         self.commit(draft, Stage::Alive, next_in)
     }
 
     /// Sends the rest of a checkpoint, and waits until it is durable.
-    fn commit(&mut self, mut draft: Draft, stage: Stage, next_in: Option<Duration>) -> io::Result<()> {
+    fn commit(
+        &mut self,
+        mut draft: Draft,
+        stage: Stage,
+        next_in: Option<Duration>,
+    ) -> io::Result<()> {
         // Older shims ignore the flag for the last checkpoint.
-        let manifest = postcard::to_stdvec(&(&draft.manifest, must_end())).map_err(io::Error::other)?.into();
-        draft.send(Some(Commit { stage, manifest, libraries: self.libraries.clone(), next_in }), &mut self.daemon)?;
+        let manifest = postcard::to_stdvec(&(&draft.manifest, must_end()))
+            .map_err(io::Error::other)?
+            .into();
+        draft.send(
+            Some(Commit {
+                stage,
+                manifest,
+                libraries: self.libraries.clone(),
+                next_in,
+            }),
+            &mut self.daemon,
+        )?;
         let answer = loop {
-            while let Some(queues) = self.queues.as_mut().filter(|_| stage == Stage::Alive && !self.daemon.has_message()) {
-                wait_for(self.daemon.stream.as_ref().map(AsFd::as_fd).into_iter().chain([queues.fd()]), TICK);
+            while let Some(queues) = self
+                .queues
+                .as_mut()
+                .filter(|_| stage == Stage::Alive && !self.daemon.has_message())
+            {
+                wait_for(
+                    self.daemon
+                        .stream
+                        .as_ref()
+                        .map(AsFd::as_fd)
+                        .into_iter()
+                        .chain([queues.fd()]),
+                    TICK,
+                );
                 queues.admit();
             }
             match self.daemon.receive() {
@@ -498,10 +758,15 @@ impl<'a> Shim<'a> {
         };
         match answer {
             Some(ToShim::Stored(Opening::Changes)) => {
-                self.stored = Some(Stored { entries: draft.manifest.entries.unwrap_or_default(), sums: draft.sums })
+                self.stored = Some(Stored {
+                    entries: draft.manifest.entries.unwrap_or_default(),
+                    sums: draft.sums,
+                })
             }
             Some(ToShim::Stored(Opening::Whole)) => {}
-            Some(ToShim::Refused(why)) => return Err(io::Error::new(io::ErrorKind::StorageFull, why)),
+            Some(ToShim::Refused(why)) => {
+                return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+            }
             other => {
                 self.is_obsolete |= matches!(other, Some(ToShim::Obsolete));
                 return Err(gone());

@@ -1,4 +1,5 @@
-//! Proves this machine's CRIU with a real checkpoint. `criu check` passes on versions that fail with a TCP socket.
+//! Proves this machine's CRIU with a real checkpoint. `criu check` passes on versions that fail
+//! with a TCP socket.
 
 use super::criu::Criu;
 use super::job::Job;
@@ -21,14 +22,27 @@ const AGAIN: Duration = Duration::from_secs(60);
 const TIME_MAX: Duration = Duration::from_secs(60);
 
 /// A version of the program, the start of its trial, and the result.
-type Last = ((PathBuf, Option<SystemTime>), Instant, Option<Result<(), String>>);
+type Last = (
+    (PathBuf, Option<SystemTime>),
+    Instant,
+    Option<Result<(), String>>,
+);
 
 static LAST: Mutex<Option<Last>> = Mutex::new(None);
 
-/// Whether CRIU works here. The error ends a sentence about the node. `None` while the first trial runs.
+/// Whether CRIU works here. The error ends a sentence about the node. `None` while the first trial
+/// runs.
 pub(crate) fn verdict() -> Option<Result<(), String>> {
-    let Some(path) = criu::find() else { return Some(Err("has no CRIU (install the package criu)".into())) };
-    let (version, mut last) = ((path.clone(), path.metadata().and_then(|file| file.modified()).ok()), LAST.lock());
+    let Some(path) = criu::find() else {
+        return Some(Err("has no CRIU (install the package criu)".into()));
+    };
+    let (version, mut last) = (
+        (
+            path.clone(),
+            path.metadata().and_then(|file| file.modified()).ok(),
+        ),
+        LAST.lock(),
+    );
     let known = match last.take().filter(|(tried, ..)| *tried == version) {
         Some((_, began, result)) if began.elapsed() < AGAIN || result == Some(Ok(())) => {
             return last.insert((version, began, result)).2.clone();
@@ -38,17 +52,34 @@ pub(crate) fn verdict() -> Option<Result<(), String>> {
     };
     *last = Some((version.clone(), Instant::now(), known.clone()));
     std::thread::spawn(move || {
-        let result = try_once().map_err(|error| format!("has a CRIU that fails its trial: {error}"));
-        LAST.lock().iter_mut().filter(|(tried, ..)| *tried == version).for_each(|(.., known)| *known = Some(result.clone()));
+        let result =
+            try_once().map_err(|error| format!("has a CRIU that fails its trial: {error}"));
+        LAST.lock()
+            .iter_mut()
+            .filter(|(tried, ..)| *tried == version)
+            .for_each(|(.., known)| *known = Some(result.clone()));
     });
     known
 }
 
 fn try_once() -> io::Result<()> {
     let command_line = ["sleep".into(), TIME_MAX.as_secs().to_string()].into();
-    let plan = Plan { command: command_line, user: ROOT.into(), shim: Some(Role::Trial), ..Plan::default() };
-    let words = command(NAME, &plan)?.env_remove("NOTIFY_SOCKET").stderr(Stdio::null()).output()?.stdout;
-    if words == PASSED.as_bytes() { Ok(()) } else { Err(io::Error::other(String::from_utf8_lossy(&words))) }
+    let plan = Plan {
+        command: command_line,
+        user: ROOT.into(),
+        shim: Some(Role::Trial),
+        ..Plan::default()
+    };
+    let words = command(NAME, &plan)?
+        .env_remove("NOTIFY_SOCKET")
+        .stderr(Stdio::null())
+        .output()?
+        .stdout;
+    if words == PASSED.as_bytes() {
+        Ok(())
+    } else {
+        Err(io::Error::other(String::from_utf8_lossy(&words)))
+    }
 }
 
 pub(super) fn run(plan: Plan) -> io::Result<()> {
@@ -57,7 +88,10 @@ pub(super) fn run(plan: Plan) -> io::Result<()> {
     furnish()?;
     // CRIU knows no file that was opened among other mounts.
     nix::unistd::dup2_stderr(std::fs::File::create("/dev/null")?)?;
-    let (criu, socket) = (Criu::new(true)?, OwnedFd::from(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?));
+    let (criu, socket) = (
+        Criu::new(true)?,
+        OwnedFd::from(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?),
+    );
     let job = Job::start(&plan, socket.into(), Stdio::null())?;
     let pid = job.pid;
     while std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name != b"sleep\n")

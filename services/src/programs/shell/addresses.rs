@@ -1,7 +1,8 @@
 //! Gives the machine the addresses of its services, as long as the supervisor has a service lease.
 //!
-//! Each address has a short lifetime, so the kernel drops it if the supervisor stops renewing it. It is also deprecated from the
-//! start, so the machine's connections to other addresses never come from it.
+//! Each address has a short lifetime, so the kernel drops it if the supervisor stops renewing it.
+//! It is also deprecated from the start, so the machine's connections to other addresses never come
+//! from it.
 
 use super::announce::{Interface, Probe, announce};
 use super::netlink::{self, Assigned, NetInterface};
@@ -24,9 +25,11 @@ pub(super) const RENEW: Duration = Duration::from_millis(500);
 const LIFETIME_S: u32 = 2;
 /// A new address is announced with each of this many renewals, because a packet can be lost.
 const FIRST_ANNOUNCEMENTS: u32 = 3;
-/// After that, it is announced once in this many renewals. That corrects the neighbours after a split.
+/// After that, it is announced once in this many renewals. That corrects the neighbours after a
+/// split.
 const ANNOUNCE_EVERY: u32 = 10;
-/// An address is lost after this many renewals without effect, or without a carrier. The cluster notices a cut link sooner.
+/// An address is lost after this many renewals without effect, or without a carrier. The cluster
+/// notices a cut link sooner.
 const MISSES_MAX: u32 = 8;
 /// How long a neighbour may take to say that it has an address.
 const PROBE_TIME: Duration = Duration::from_millis(200);
@@ -42,8 +45,8 @@ pub(super) struct Placed {
 
 impl Placed {
     fn remove(&self) {
-        let _ =
-            netlink::card_named(&self.interface.ifname).and_then(|card| netlink::remove_address(self.ip, card.interface.ifindex));
+        let _ = netlink::card_named(&self.interface.ifname)
+            .and_then(|card| netlink::remove_address(self.ip, card.interface.ifindex));
     }
 
     /// Returns the interface as it is now.
@@ -61,11 +64,13 @@ fn bits(ip: IpAddr) -> (u128, u32) {
     }
 }
 
-/// Removes addresses for good. A client on this machine has such an address as its own too, so it could not reach the next owner,
-/// and would wait for many minutes. It gets an error instead.
+/// Removes addresses for good. A client on this machine has such an address as its own too, so it
+/// could not reach the next owner, and would wait for many minutes. It gets an error instead.
 pub(super) fn give_up(addresses: &[Placed]) {
     addresses.iter().for_each(Placed::remove);
-    addresses.iter().for_each(|placed| _ = netlink::abort_inner_connections(placed.ip));
+    addresses
+        .iter()
+        .for_each(|placed| _ = netlink::abort_inner_connections(placed.ip));
 }
 
 impl Assigned {
@@ -74,38 +79,62 @@ impl Assigned {
     }
 
     fn broadcasts_to(&self, ip: IpAddr) -> bool {
-        ip.is_ipv4() && self.prefix < 31 && self.covers(ip) && bits(ip).0.trailing_ones() >= 32 - self.prefix
+        ip.is_ipv4()
+            && self.prefix < 31
+            && self.covers(ip)
+            && bits(ip).0.trailing_ones() >= 32 - self.prefix
     }
 
     fn covers(&self, ip: IpAddr) -> bool {
         let ((own, length), (other, other_length)) = (bits(self.local), bits(ip));
-        length == other_length && (own ^ other).checked_shr(length.saturating_sub(self.prefix)).unwrap_or(0) == 0
+        length == other_length
+            && (own ^ other)
+                .checked_shr(length.saturating_sub(self.prefix))
+                .unwrap_or(0)
+                == 0
     }
 }
 
-/// Chooses the interface for an address: the named one, or the one in its network, or the one with its route, or the node's own.
+/// Chooses the interface for an address: the named one, or the one in its network, or the one with
+/// its route, or the node's own.
 fn choose<'a>(
     cards: &'a [NetInterface],
     address: &Address,
     own: IpAddr,
     route: impl FnOnce() -> Option<String>,
 ) -> io::Result<&'a NetInterface> {
-    let fixed =
-        || cards.iter().flat_map(|card| card.addresses.iter().map(move |has| (card, has))).filter(|(_, has)| !has.is_floating());
+    let fixed = || {
+        cards
+            .iter()
+            .flat_map(|card| card.addresses.iter().map(move |has| (card, has)))
+            .filter(|(_, has)| !has.is_floating())
+    };
     if let Some((card, _)) = fixed().find(|(_, has)| has.local == address.ip) {
-        let why = format!("{} has it already; remove it from the machine's own settings", card.interface.ifname);
+        let why = format!(
+            "{} has it already; remove it from the machine's own settings",
+            card.interface.ifname
+        );
         return Err(io::Error::new(io::ErrorKind::AddrInUse, why));
     }
     if fixed().any(|(_, has)| has.broadcasts_to(address.ip)) {
-        return Err(io::Error::other("it is the broadcast address of its network"));
+        return Err(io::Error::other(
+            "it is the broadcast address of its network",
+        ));
     }
     let named = |name: &str| cards.iter().find(|card| card.interface.ifname == name);
-    let around = |ip| fixed().filter(|(_, has)| has.covers(ip)).max_by_key(|(_, has)| has.prefix).map(|(card, _)| card);
+    let around = |ip| {
+        fixed()
+            .filter(|(_, has)| has.covers(ip))
+            .max_by_key(|(_, has)| has.prefix)
+            .map(|(card, _)| card)
+    };
     let found = match &address.interface {
         Some(name) => named(name),
         // A cluster on one machine must not claim addresses in that machine's real network.
         None if own.is_loopback() => around(own),
-        None => around(address.ip).or_else(|| named(&route().filter(|name| name != "lo")?)).or_else(|| around(own)),
+        None => around(address.ip)
+            .or_else(|| named(&route().filter(|name| name != "lo")?))
+            .or_else(|| around(own)),
     };
     found.ok_or_else(|| io::Error::other("this node has no such interface"))
 }
@@ -119,23 +148,47 @@ pub(super) fn place(addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed
     let place = |address: &Address| {
         let route = || {
             let index = netlink::route_to(address.ip)?;
-            cards.iter().find(|card| card.interface.ifindex == index).map(|card| card.interface.ifname.clone())
+            cards
+                .iter()
+                .find(|card| card.interface.ifindex == index)
+                .map(|card| card.interface.ifname.clone())
         };
-        let card = choose(&cards, address, own, route).map_err(failed(format!("cannot add {address}")))?;
+        let card =
+            choose(&cards, address, own, route).map_err(failed(format!("cannot add {address}")))?;
         if !card.has_carrier {
-            return Err(io::Error::other(format!("cannot add {address}: {} has no carrier", card.interface.ifname)));
+            return Err(io::Error::other(format!(
+                "cannot add {address}: {} has no carrier",
+                card.interface.ifname
+            )));
         }
-        Ok(Placed { ip: address.ip, interface: card.interface.clone() })
+        Ok(Placed {
+            ip: address.ip,
+            interface: card.interface.clone(),
+        })
     };
     addresses.iter().map(place).collect()
 }
 
-/// The same for a service that has the addresses `old`. One that stays keeps its interface, unless it now names another.
-pub(super) fn replace(old: &[Placed], addresses: &[Address], own: IpAddr) -> io::Result<Vec<Placed>> {
+/// The same for a service that has the addresses `old`. One that stays keeps its interface, unless
+/// it now names another.
+pub(super) fn replace(
+    old: &[Placed],
+    addresses: &[Address],
+    own: IpAddr,
+) -> io::Result<Vec<Placed>> {
     let mut all = Vec::new();
     for address in addresses {
-        let fits = |placed: &&Placed| address.interface.as_ref().is_none_or(|name| *name == placed.interface.ifname);
-        match old.iter().filter(fits).find(|placed| placed.ip == address.ip) {
+        let fits = |placed: &&Placed| {
+            address
+                .interface
+                .as_ref()
+                .is_none_or(|name| *name == placed.interface.ifname)
+        };
+        match old
+            .iter()
+            .filter(fits)
+            .find(|placed| placed.ip == address.ip)
+        {
             Some(placed) => all.push(placed.clone()),
             None => all.extend(place(std::slice::from_ref(address), own)?),
         }
@@ -147,12 +200,22 @@ pub(super) fn replace(old: &[Placed], addresses: &[Address], own: IpAddr) -> io:
 pub(crate) fn probe(addresses: &[Address], own: IpAddr) -> Vec<(IpAddr, String)> {
     let mut owners = Vec::new();
     for some in addresses.chunks(PROBES_MAX) {
-        let placed = some.iter().filter_map(|address| place(std::slice::from_ref(address), own).ok()).flatten();
-        let probes = Vec::from_iter(placed.filter_map(|placed| Some((placed.ip, Probe::send(placed.ip, &placed.interface)?))));
+        let placed = some
+            .iter()
+            .filter_map(|address| place(std::slice::from_ref(address), own).ok())
+            .flatten();
+        let probes =
+            Vec::from_iter(placed.filter_map(|placed| {
+                Some((placed.ip, Probe::send(placed.ip, &placed.interface)?))
+            }));
         if !probes.is_empty() {
             std::thread::sleep(PROBE_TIME);
         }
-        owners.extend(probes.into_iter().filter_map(|(ip, probe)| Some((ip, probe.owner()?))));
+        owners.extend(
+            probes
+                .into_iter()
+                .filter_map(|(ip, probe)| Some((ip, probe.owner()?))),
+        );
     }
     owners
 }
@@ -179,8 +242,8 @@ impl Addresses {
         }
     }
 
-    /// Sets the end of the service lease. A supervisor that wakes from a pause then renews nothing, whichever of its threads runs
-    /// first.
+    /// Sets the end of the service lease. A supervisor that wakes from a pause then renews nothing,
+    /// whichever of its threads runs first.
     pub(super) fn service_lease(&self, until: Instant) {
         *self.until.lock() = until;
     }
@@ -194,28 +257,56 @@ impl Addresses {
     /// Finds an address that has stopped working.
     pub(super) fn loss(&self, addresses: &[Placed]) -> Option<Reason> {
         let misses = self.misses.lock();
-        let lost = addresses.iter().find(|placed| misses.get(*placed).is_some_and(|count| *count >= MISSES_MAX))?;
-        Some(Reason::Lost(format!("address {}: {} is gone, or has no carrier", lost.ip, lost.interface.ifname)))
+        let lost = addresses.iter().find(|placed| {
+            misses
+                .get(*placed)
+                .is_some_and(|count| *count >= MISSES_MAX)
+        })?;
+        Some(Reason::Lost(format!(
+            "address {}: {} is gone, or has no carrier",
+            lost.ip, lost.interface.ifname
+        )))
     }
 
-    /// Adds, renews, announces and removes addresses, until the machine has those that it should. This blocks.
+    /// Adds, renews, announces and removes addresses, until the machine has those that it should.
+    /// This blocks.
     pub(super) fn settle(&self) -> io::Result<()> {
         let mut present = self.present.lock();
         let has_service_lease = || self.clock.now() < *self.until.lock();
-        let wanted = if has_service_lease() { self.wanted.lock().clone() } else { BTreeSet::new() };
-        present.keys().filter(|placed| !wanted.contains(*placed)).for_each(Placed::remove);
+        let wanted = if has_service_lease() {
+            self.wanted.lock().clone()
+        } else {
+            BTreeSet::new()
+        };
+        present
+            .keys()
+            .filter(|placed| !wanted.contains(*placed))
+            .for_each(Placed::remove);
         present.retain(|placed, _| wanted.contains(placed));
-        self.misses.lock().retain(|placed, _| wanted.contains(placed));
+        self.misses
+            .lock()
+            .retain(|placed, _| wanted.contains(placed));
         let mut result = Ok(());
         for placed in wanted {
-            let renewed = placed.renew().map_err(failed(format!("cannot add {} to {}", placed.ip, placed.interface.ifname)));
+            let renewed = placed.renew().map_err(failed(format!(
+                "cannot add {} to {}",
+                placed.ip, placed.interface.ifname
+            )));
             let working = renewed.as_ref().ok().filter(|card| card.has_carrier);
             let missed = |count: &mut u32| *count = if working.is_some() { 0 } else { *count + 1 };
-            self.misses.lock().entry(placed.clone()).and_modify(missed).or_default();
+            self.misses
+                .lock()
+                .entry(placed.clone())
+                .and_modify(missed)
+                .or_default();
             let renewals = present.entry(placed.clone()).or_default();
-            if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY)) && has_service_lease() {
+            if (*renewals < FIRST_ANNOUNCEMENTS || renewals.is_multiple_of(ANNOUNCE_EVERY))
+                && has_service_lease()
+            {
                 // The next announcement follows soon.
-                working.iter().for_each(|card| _ = announce(placed.ip, &card.interface));
+                working
+                    .iter()
+                    .for_each(|card| _ = announce(placed.ip, &card.interface));
             }
             *renewals = renewals.wrapping_add(1);
             result = result.and(renewed.map(drop));
@@ -232,7 +323,11 @@ mod tests {
     fn addresses_find_their_interface() {
         let card = |name: &str, local: &str, prefix: u32, lifetime: u32| NetInterface {
             interface: Interface::new(1, name.into(), &[]),
-            addresses: vec![Assigned { local: local.parse().unwrap(), prefix, lifetime }],
+            addresses: vec![Assigned {
+                local: local.parse().unwrap(),
+                prefix,
+                lifetime,
+            }],
             has_carrier: true,
         };
         let cards: [NetInterface; 4] = [
@@ -242,13 +337,35 @@ mod tests {
             card("wan", "10.0.0.9", 32, 2),
         ];
         let chosen = |address: &str, own: &str, route: Option<&str>| {
-            let card = choose(&cards, &address.parse().unwrap(), own.parse().unwrap(), || route.map(Into::into));
-            card.map_or("none", |card| &card.interface.ifname).to_owned()
+            let card = choose(
+                &cards,
+                &address.parse().unwrap(),
+                own.parse().unwrap(),
+                || route.map(Into::into),
+            );
+            card.map_or("none", |card| &card.interface.ifname)
+                .to_owned()
         };
-        assert_eq!(chosen("10.0.0.9", "fd00::1", None), "lan", "a leftover of the last supervisor does not count");
-        assert_eq!([chosen("10.9.9.9", "fd00::1", Some("wan")), chosen("10.9.9.9", "fd00::1", None)], ["wan", "san"]);
+        assert_eq!(
+            chosen("10.0.0.9", "fd00::1", None),
+            "lan",
+            "a leftover of the last supervisor does not count"
+        );
+        assert_eq!(
+            [
+                chosen("10.9.9.9", "fd00::1", Some("wan")),
+                chosen("10.9.9.9", "fd00::1", None)
+            ],
+            ["wan", "san"]
+        );
         assert_eq!(chosen("10.0.0.255", "fd00::1", None), "none");
         assert_eq!(chosen("10.0.0.9", "127.0.0.1", Some("wan")), "lo");
-        assert_eq!([chosen("10.0.0.1", "fd00::1", None), chosen("10.0.0.9%x", "fd00::1", None)], ["none", "none"]);
+        assert_eq!(
+            [
+                chosen("10.0.0.1", "fd00::1", None),
+                chosen("10.0.0.9%x", "fd00::1", None)
+            ],
+            ["none", "none"]
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Tells the neighbours that an address has moved here: by a gratuitous ARP request, or an unsolicited neighbour advertisement.
-//! Also asks them whether one has an address already.
+//! Tells the neighbours that an address has moved here: by a gratuitous ARP request, or an
+//! unsolicited neighbour advertisement. Also asks them whether one has an address already.
 
 use nix::libc;
 use serde::{Deserialize, Serialize};
@@ -30,12 +30,20 @@ pub(super) struct Interface {
 
 impl Interface {
     pub(super) fn new(ifindex: u32, ifname: String, mac: &[u8]) -> Interface {
-        Interface { ifindex, ifname, address: text(mac) }
+        Interface {
+            ifindex,
+            ifname,
+            address: text(mac),
+        }
     }
 
     /// Its Ethernet address. Loopback and tunnels have none, and no neighbours to tell.
     fn mac(&self) -> Option<Mac> {
-        let bytes: Option<Vec<u8>> = self.address.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
+        let bytes: Option<Vec<u8>> = self
+            .address
+            .split(':')
+            .map(|byte| u8::from_str_radix(byte, 16).ok())
+            .collect();
         bytes?.try_into().ok().filter(|mac| *mac != Mac::default())
     }
 }
@@ -54,7 +62,12 @@ pub(super) struct Probe(IpAddr, Socket);
 impl Probe {
     pub(super) fn send(ip: IpAddr, interface: &Interface) -> Option<Probe> {
         let socket = match ip {
-            IpAddr::V4(ip) => arp(Ipv4Addr::UNSPECIFIED, ip, interface.mac()?, interface.ifindex),
+            IpAddr::V4(ip) => arp(
+                Ipv4Addr::UNSPECIFIED,
+                ip,
+                interface.mac()?,
+                interface.ifindex,
+            ),
             IpAddr::V6(ip) => solicit(ip, interface.mac()?, interface.ifindex),
         };
         Some(Probe(ip, socket.ok()?))
@@ -64,7 +77,12 @@ impl Probe {
     pub(super) fn owner(mut self) -> Option<String> {
         let mut buffer = [0; 64];
         (0..PACKETS_MAX)
-            .map_while(|_| self.1.read(&mut buffer).ok().map(|length| owner_in(&buffer[..length], self.0)))
+            .map_while(|_| {
+                self.1
+                    .read(&mut buffer)
+                    .ok()
+                    .map(|length| owner_in(&buffer[..length], self.0))
+            })
             .flatten()
             .next()
     }
@@ -73,17 +91,33 @@ impl Probe {
 /// Reads an ARP reply, or a neighbour advertisement with its link address.
 fn owner_in(packet: &[u8], ip: IpAddr) -> Option<String> {
     let (is_answer, mac) = match ip {
-        IpAddr::V4(ip) => (packet.get(6..8)? == [0, 2] && packet.get(14..18)? == ip.octets(), packet.get(8..14)?),
-        IpAddr::V6(ip) => (packet.first() == Some(&136) && packet.get(8..24)? == ip.octets(), packet.get(26..32)?),
+        IpAddr::V4(ip) => (
+            packet.get(6..8)? == [0, 2] && packet.get(14..18)? == ip.octets(),
+            packet.get(8..14)?,
+        ),
+        IpAddr::V6(ip) => (
+            packet.first() == Some(&136) && packet.get(8..24)? == ip.octets(),
+            packet.get(26..32)?,
+        ),
     };
     is_answer.then(|| text(mac))
 }
 
-/// Asks for an address. That announces it if it is the `sender` too (RFC 5227, sections 2.1 and 3). The socket gets the replies.
+/// Asks for an address. That announces it if it is the `sender` too (RFC 5227, sections 2.1 and 3).
+/// The socket gets the replies.
 fn arp(sender: Ipv4Addr, ip: Ipv4Addr, mac: Mac, index: u32) -> io::Result<Socket> {
     const ETHERNET_IPV4_REQUEST: [u8; 8] = [0, 1, 8, 0, 6, 4, 0, 1];
-    let packet = [&ETHERNET_IPV4_REQUEST[..], &mac, &sender.octets(), &Mac::default(), &ip.octets()].concat();
-    let replies = sender.is_unspecified().then(|| Protocol::from(i32::from((libc::ETH_P_ARP as u16).to_be())));
+    let packet = [
+        &ETHERNET_IPV4_REQUEST[..],
+        &mac,
+        &sender.octets(),
+        &Mac::default(),
+        &ip.octets(),
+    ]
+    .concat();
+    let replies = sender
+        .is_unspecified()
+        .then(|| Protocol::from(i32::from((libc::ETH_P_ARP as u16).to_be())));
     let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), replies)?;
     let everybody = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -94,17 +128,40 @@ fn arp(sender: Ipv4Addr, ip: Ipv4Addr, mac: Mac, index: u32) -> io::Result<Socke
         sll_halen: 6,
         sll_addr: [0xff; 8],
     };
-    let (to, length) = ((&raw const everybody).cast(), size_of_val(&everybody) as libc::socklen_t);
-    // SAFETY: both pointers are valid for their lengths during the call, and the kernel only reads through them.
-    let sent = unsafe { libc::sendto(socket.as_raw_fd(), packet.as_ptr().cast(), packet.len(), 0, to, length) };
-    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(socket) }
+    let (to, length) = (
+        (&raw const everybody).cast(),
+        size_of_val(&everybody) as libc::socklen_t,
+    );
+    // SAFETY: both pointers are valid for their lengths during the call, and the kernel only reads
+    // through them.
+    let sent = unsafe {
+        libc::sendto(
+            socket.as_raw_fd(),
+            packet.as_ptr().cast(),
+            packet.len(),
+            0,
+            to,
+            length,
+        )
+    };
+    if sent < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(socket)
+    }
 }
 
 /// Overrides the neighbours' entries (RFC 4861, section 7.2.6). The kernel adds the checksum.
 fn advertise(ip: Ipv6Addr, mac: Mac, index: u32) -> io::Result<()> {
     const ADVERTISEMENT_WITH_OVERRIDE: [u8; 8] = [136, 0, 0, 0, 0x20, 0, 0, 0];
     const LINK_ADDRESS_OPTION: [u8; 2] = [2, 1];
-    let packet = [&ADVERTISEMENT_WITH_OVERRIDE[..], &ip.octets(), &LINK_ADDRESS_OPTION, &mac].concat();
+    let packet = [
+        &ADVERTISEMENT_WITH_OVERRIDE[..],
+        &ip.octets(),
+        &LINK_ADDRESS_OPTION,
+        &mac,
+    ]
+    .concat();
     multicast(&packet, ALL_NODES, index).map(drop)
 }
 
@@ -112,13 +169,38 @@ fn advertise(ip: Ipv6Addr, mac: Mac, index: u32) -> io::Result<()> {
 fn solicit(ip: Ipv6Addr, mac: Mac, index: u32) -> io::Result<Socket> {
     const SOLICITATION: [u8; 8] = [135, 0, 0, 0, 0, 0, 0, 0];
     const SOURCE_ADDRESS_OPTION: [u8; 2] = [1, 1];
-    let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | ip.segments()[6], ip.segments()[7]);
-    multicast(&[&SOLICITATION[..], &ip.octets(), &SOURCE_ADDRESS_OPTION, &mac].concat(), group, index)
+    let group = Ipv6Addr::new(
+        0xff02,
+        0,
+        0,
+        0,
+        0,
+        1,
+        0xff00 | ip.segments()[6],
+        ip.segments()[7],
+    );
+    multicast(
+        &[
+            &SOLICITATION[..],
+            &ip.octets(),
+            &SOURCE_ADDRESS_OPTION,
+            &mac,
+        ]
+        .concat(),
+        group,
+        index,
+    )
 }
 
 fn multicast(packet: &[u8], group: Ipv6Addr, index: u32) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(Protocol::ICMPV6))?;
+    let socket = Socket::new(
+        Domain::IPV6,
+        Type::RAW.nonblocking(),
+        Some(Protocol::ICMPV6),
+    )?;
     socket.set_multicast_hops_v6(255)?;
     socket.set_multicast_loop_v6(false)?;
-    socket.send_to(packet, &SocketAddrV6::new(group, 0, 0, index).into()).map(|_| socket)
+    socket
+        .send_to(packet, &SocketAddrV6::new(group, 0, 0, index).into())
+        .map(|_| socket)
 }

@@ -15,25 +15,39 @@ pub struct Cgroup(PathBuf);
 /// Finds the directory of a group, from its path in the hierarchy.
 fn locate(mounts: &[Mounted], cgroup: &str) -> Option<PathBuf> {
     let mut hierarchies = mounts.iter().filter(|mount| mount.fs_type == "cgroup2");
-    hierarchies.find_map(|mount| Some(mount.dir.join(Path::new(cgroup).strip_prefix(&mount.root).ok()?)))
+    hierarchies.find_map(|mount| {
+        Some(
+            mount
+                .dir
+                .join(Path::new(cgroup).strip_prefix(&mount.root).ok()?),
+        )
+    })
 }
 
 /// Checks that this process can make groups.
 pub(crate) fn check() -> io::Result<()> {
     let own = Cgroup::own()?;
-    access(&own.0, AccessFlags::W_OK).map_err(io::Error::from).map_err(failed(own.0.display()))
+    access(&own.0, AccessFlags::W_OK)
+        .map_err(io::Error::from)
+        .map_err(failed(own.0.display()))
 }
 
 impl Cgroup {
     /// The group with this path in the hierarchy.
     pub fn at(cgroup: &str) -> io::Result<Cgroup> {
-        locate(&mounts::all()?, cgroup).map(Cgroup).ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
+        locate(&mounts::all()?, cgroup)
+            .map(Cgroup)
+            .ok_or_else(|| io::Error::other("cgroup2 is not mounted"))
     }
 
     /// The group of this process.
     pub fn own() -> io::Result<Cgroup> {
         let text = std::fs::read_to_string("/proc/self/cgroup")?;
-        Cgroup::at(text.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/"))
+        Cgroup::at(
+            text.lines()
+                .find_map(|line| line.strip_prefix("0::"))
+                .unwrap_or("/"),
+        )
     }
 
     /// Whether another group is this one, or lies below it.
@@ -46,17 +60,29 @@ impl Cgroup {
     }
 
     pub(super) fn create(&self) -> io::Result<()> {
-        std::fs::create_dir_all(&self.0).map_err(failed(format!("cannot make the control group {}", self.0.display())))
+        std::fs::create_dir_all(&self.0).map_err(failed(format!(
+            "cannot make the control group {}",
+            self.0.display()
+        )))
     }
 
     /// Creates the group, and moves a process into it.
     pub(super) fn add(&self, pid: u32) -> io::Result<()> {
         self.create()?;
-        self.set("cgroup.procs", &pid.to_string()).map_err(failed(format!("cannot enter the control group {}", self.0.display())))
+        self.set("cgroup.procs", &pid.to_string())
+            .map_err(failed(format!(
+                "cannot enter the control group {}",
+                self.0.display()
+            )))
     }
 
     fn set(&self, file: &str, value: &str) -> io::Result<()> {
-        io::Write::write_all(&mut std::fs::File::options().write(true).open(self.0.join(file))?, value.as_bytes())
+        io::Write::write_all(
+            &mut std::fs::File::options()
+                .write(true)
+                .open(self.0.join(file))?,
+            value.as_bytes(),
+        )
     }
 
     pub(super) fn freeze(&self, is_frozen: bool) -> io::Result<()> {
@@ -65,7 +91,8 @@ impl Cgroup {
 
     /// Kills all processes in this group and below it.
     pub fn kill(&self) {
-        // Linux has this file since 5.14. Before that, the caller's next round finds the processes that have forked meanwhile.
+        // Linux has this file since 5.14. Before that, the caller's next round finds the processes
+        // that have forked meanwhile.
         if self.set("cgroup.kill", "1").is_err() {
             self.signal(Signal::SIGKILL);
         }
@@ -73,15 +100,22 @@ impl Cgroup {
 
     /// Sends a signal to all processes in this group and below it.
     pub(super) fn signal(&self, signal: Signal) {
-        self.processes().into_iter().for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), signal));
+        self.processes()
+            .into_iter()
+            .for_each(|pid| _ = kill(Pid::from_raw(pid.cast_signed()), signal));
     }
 
     /// The processes in this group and below it.
     pub(super) fn processes(&self) -> Vec<u32> {
         let text = std::fs::read_to_string(self.0.join("cgroup.procs")).unwrap_or_default();
-        // A process of another namespace shows as 0, and a signal would take that for this process's own group.
-        let own = text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 0);
-        own.chain(self.children().flat_map(|child| child.processes())).collect()
+        // A process of another namespace shows as 0, and a signal would take that for this
+        // process's own group.
+        let own = text
+            .lines()
+            .filter_map(|line| line.parse().ok())
+            .filter(|pid| *pid > 0);
+        own.chain(self.children().flat_map(|child| child.processes()))
+            .collect()
     }
 
     pub(super) fn name(&self) -> Option<&str> {
@@ -94,7 +128,9 @@ impl Cgroup {
 
     pub(super) fn children(&self) -> impl Iterator<Item = Cgroup> + use<> {
         let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
-        entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| Cgroup(entry.path()))
+        entries
+            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+            .map(|entry| Cgroup(entry.path()))
     }
 
     /// Whether no process is in this group or below it.
@@ -118,10 +154,15 @@ mod tests {
 
     #[test]
     fn groups_lie_below_their_mount() {
-        let lines =
-            ["37 36 0:33 / /cg/cpu rw - cgroup cgroup rw,cpu", "46 36 0:42 /box /cg/unified rw shared:9 - cgroup2 none rw"];
+        let lines = [
+            "37 36 0:33 / /cg/cpu rw - cgroup cgroup rw,cpu",
+            "46 36 0:42 /box /cg/unified rw shared:9 - cgroup2 none rw",
+        ];
         let mounts = lines.map(|line| Mounted::parse(line.as_bytes()).unwrap());
-        assert_eq!(locate(&mounts, "/box/a.scope"), Some("/cg/unified/a.scope".into()));
+        assert_eq!(
+            locate(&mounts, "/box/a.scope"),
+            Some("/cg/unified/a.scope".into())
+        );
         assert_eq!(locate(&mounts, "/other"), None);
     }
 }

@@ -1,14 +1,15 @@
 //! Keeps the units of the services from running without their supervisor.
 //!
-//! Each unit gets a drop-in in `/etc`. It asserts that the supervisor's own drop-in in `/run` exists, so systemd refuses any
-//! other start, also at a boot. A unit that runs all the same is killed, because its orderly end would write into the files of
-//! the real server.
+//! Each unit gets a drop-in in `/etc`. It asserts that the supervisor's own drop-in in `/run`
+//! exists, so systemd refuses any other start, also at a boot. A unit that runs all the same is
+//! killed, because its orderly end would write into the files of the real server.
 //!
 //! Invariants:
 //! - Only a node that allows root adds a guard or kills a unit.
-//! - A node may use a unit of that name for itself. It never kills or guards an instance that began without a guard, unless that
-//!   works in the service's directories.
-//! - A guard stays until its unit leaves the catalog. A node that may no longer run the service still has its settings.
+//! - A node may use a unit of that name for itself. It never kills or guards an instance that began
+//!   without a guard, unless that works in the service's directories.
+//! - A guard stays until its unit leaves the catalog. A node that may no longer run the service
+//!   still has its settings.
 //! - A node removes only its own guards. One machine can have several nodes.
 
 use super::log;
@@ -35,30 +36,54 @@ const AGE_MAX: Duration = Duration::from_secs(10);
 
 fn file_name(state_dir: &Path) -> String {
     let dir = std::path::absolute(state_dir).unwrap_or_else(|_| state_dir.into());
-    format!("{PREFIX}{}.conf", &blake3::hash(dir.as_os_str().as_encoded_bytes()).to_hex()[..8])
+    format!(
+        "{PREFIX}{}.conf",
+        &blake3::hash(dir.as_os_str().as_encoded_bytes()).to_hex()[..8]
+    )
 }
 
 /// `name` is the unit's name in the catalog, which may be an alias.
 fn text(name: &str, unit: &Unit) -> String {
-    let why = "Pulsar runs this unit on one node of its cluster. A second instance would damage the shared files.";
-    let how = "Use 'pulsar ha' to start, stop and move it. 'pulsar ha remove' and 'pulsar uninstall' delete this file.";
+    let why = "Pulsar runs this unit on one node of its cluster. A second instance would damage \
+               the shared files.";
+    let how = "Use 'pulsar ha' to start, stop and move it. 'pulsar ha remove' and 'pulsar \
+               uninstall' delete this file.";
     // systemd may skip the assertion when it restarts a unit by itself.
-    format!("# {name}\n# {why}\n# {how}\n[Unit]\nAssertPathExists={}\n[Service]\nRestart=no\n", unit.supervisors_file().display())
+    format!(
+        "# {name}\n# {why}\n# {how}\n[Unit]\nAssertPathExists={}\n[Service]\nRestart=no\n",
+        unit.supervisors_file().display()
+    )
 }
 
 /// The guards below a root directory: those of the node with this state directory, or else all.
 pub fn guards(root: &Path, state_dir: Option<&Path>) -> Vec<PathBuf> {
-    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let entries = |dir: &Path| {
+        std::fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
     let start = state_dir.map_or(PREFIX.into(), file_name);
-    let dirs = entries(&root.join(UNITS)).filter(|dir| dir.as_os_str().as_encoded_bytes().ends_with(b".service.d"));
-    let is_guard = |path: &PathBuf| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(start.as_bytes()));
-    dirs.flat_map(|dir| entries(&dir)).filter(is_guard).collect()
+    let dirs = entries(&root.join(UNITS))
+        .filter(|dir| dir.as_os_str().as_encoded_bytes().ends_with(b".service.d"));
+    let is_guard = |path: &PathBuf| {
+        path.file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(start.as_bytes()))
+    };
+    dirs.flat_map(|dir| entries(&dir))
+        .filter(is_guard)
+        .collect()
 }
 
 /// Removes a guard. systemd notices that at its next reload.
 pub fn remove_guard(path: &Path) -> io::Result<()> {
     // A kill that has not ended in time leaves a drop-in in `/run`.
-    if let Some((dir, root)) = path.parent().and_then(Path::file_name).zip(path.ancestors().nth(UNITS.split('/').count() + 2)) {
+    if let Some((dir, root)) = path
+        .parent()
+        .and_then(Path::file_name)
+        .zip(path.ancestors().nth(UNITS.split('/').count() + 2))
+    {
         let _ = std::fs::remove_file(unit::no_stop_file(root, dir));
     }
     std::fs::remove_file(path).map(|()| _ = std::fs::remove_dir(path.with_file_name("")))
@@ -76,9 +101,12 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     std::fs::create_dir_all(&dir)?;
     let mut file = std::fs::File::create(&new)?;
     file.set_permissions(PermissionsExt::from_mode(0o644))?;
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all())?;
+    file.write_all(text.as_bytes())
+        .and_then(|()| file.sync_all())?;
     std::fs::rename(&new, path)?;
-    dir.ancestors().take(2).try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
+    dir.ancestors()
+        .take(2)
+        .try_for_each(|dir| std::fs::File::open(dir)?.sync_all())
 }
 
 /// The units of the catalog, and whether this node allows root.
@@ -120,10 +148,19 @@ struct Facts {
 }
 
 impl Facts {
-    fn of(guarded: &Guarded, unit: &Unit, found: &Properties, has_guard: bool, was: Option<Standing>) -> Facts {
+    fn of(
+        guarded: &Guarded,
+        unit: &Unit,
+        found: &Properties,
+        has_guard: bool,
+        was: Option<Standing>,
+    ) -> Facts {
         let uses_dirs = || {
             let dirs = Dirs::at(&guarded.dirs);
-            unit.cgroup.processes().into_iter().any(|pid| dirs.are_used_by(pid, true))
+            unit.cgroup
+                .processes()
+                .into_iter()
+                .any(|pid| dirs.are_used_by(pid, true))
         };
         Facts {
             is_selected: guarded.is_selected,
@@ -136,7 +173,8 @@ impl Facts {
         }
     }
 
-    /// Whether an instance without a supervisor would be a second server. The deletion of a guard frees only a node outside `on`.
+    /// Whether an instance without a supervisor would be a second server. The deletion of a guard
+    /// frees only a node outside `on`.
     fn is_claimed(self) -> bool {
         self.has_guard
             || self.has_supervisor
@@ -146,7 +184,8 @@ impl Facts {
 
     fn is_own(self) -> bool {
         // The node's own instance stays its own while it is stopped for a moment.
-        let is_kept = self.fault == Some(UnitFault::Enabled) && matches!(self.was, Some(Standing::Own { .. }));
+        let is_kept = self.fault == Some(UnitFault::Enabled)
+            && matches!(self.was, Some(Standing::Own { .. }));
         !self.is_claimed() && (self.is_busy || is_kept || !self.is_selected && self.fault.is_some())
     }
 }
@@ -161,7 +200,12 @@ pub(crate) struct Guards {
 
 impl Guards {
     pub(crate) fn new(site: Site) -> Arc<Guards> {
-        Arc::new(Guards { site, wanted: Mutex::default(), last: Arc::default(), holes: Mutex::default() })
+        Arc::new(Guards {
+            site,
+            wanted: Mutex::default(),
+            last: Arc::default(),
+            holes: Mutex::default(),
+        })
     }
 
     pub(crate) fn holes(&self) -> Holes {
@@ -177,7 +221,10 @@ impl Guards {
     }
 
     fn path(&self, unit: &Unit) -> PathBuf {
-        Path::new("/").join(UNITS).join(format!("{}.d", unit.name)).join(file_name(&self.site.logs))
+        Path::new("/")
+            .join(UNITS)
+            .join(format!("{}.d", unit.name))
+            .join(file_name(&self.site.logs))
     }
 
     /// See [`crate::Machine::guard`].
@@ -196,38 +243,77 @@ impl Guards {
     fn settle(&self, last: &mut Option<Look>) {
         let wanted = self.wanted.lock().clone();
         let is_current = |look: &Look| look.wanted == wanted && look.at.elapsed() < AGE_MAX;
-        if last.as_ref().is_some_and(|look| is_current(look) && look.units.iter().all(|seen| self.is_settled(seen))) {
+        if last.as_ref().is_some_and(|look| {
+            is_current(look) && look.units.iter().all(|seen| self.is_settled(seen))
+        }) {
             return;
         }
-        let mut holes = Holes { unfenced: self.site.supervisors.escapes(), ..Holes::default() };
+        let mut holes = Holes {
+            unfenced: self.site.supervisors.escapes(),
+            ..Holes::default()
+        };
         let before = last.take().map(|look| look.units).unwrap_or_default();
-        let units = if unit::has_systemd() { self.renew(&wanted, &before, &mut holes) } else { Vec::new() };
-        (*self.holes.lock(), *last) = (holes, Some(Look { wanted, at: Instant::now(), units }));
+        let units = if unit::has_systemd() {
+            self.renew(&wanted, &before, &mut holes)
+        } else {
+            Vec::new()
+        };
+        (*self.holes.lock(), *last) = (
+            holes,
+            Some(Look {
+                wanted,
+                at: Instant::now(),
+                units,
+            }),
+        );
     }
 
     fn is_settled(&self, Seen { unit, standing }: &Seen) -> bool {
         match standing {
-            Standing::Guarded { is_written } => *is_written == self.path(unit).exists() && (unit.remains || !unit.is_stray()),
+            Standing::Guarded { is_written } => {
+                *is_written == self.path(unit).exists() && (unit.remains || !unit.is_stray())
+            }
             // A server opens its files a moment after its start.
             Standing::Own { runs_since } => {
-                runs_since.is_some() != unit.cgroup.is_empty() && runs_since.is_none_or(|since| since.elapsed() >= AGE_MAX)
+                runs_since.is_some() != unit.cgroup.is_empty()
+                    && runs_since.is_none_or(|since| since.elapsed() >= AGE_MAX)
             }
         }
     }
 
     fn renew(&self, (all, allows_root): &Wanted, before: &[Seen], holes: &mut Holes) -> Vec<Seen> {
-        let is_needed = |text: String| all.iter().any(|own| text.starts_with(&format!("# {}\n", own.unit)));
-        let old = self.own().into_iter().filter(|path| std::fs::read_to_string(path).is_ok_and(|text| !is_needed(text)));
-        let (mut has_changed, mut units) = (old.filter(|path| remove_guard(path).is_ok()).count() > 0, Vec::new());
+        let is_needed = |text: String| {
+            all.iter()
+                .any(|own| text.starts_with(&format!("# {}\n", own.unit)))
+        };
+        let old = self
+            .own()
+            .into_iter()
+            .filter(|path| std::fs::read_to_string(path).is_ok_and(|text| !is_needed(text)));
+        let (mut has_changed, mut units) = (
+            old.filter(|path| remove_guard(path).is_ok()).count() > 0,
+            Vec::new(),
+        );
         let mut first_guards = Vec::new();
         for guarded in all {
-            let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else { continue };
-            let (path, was) =
-                (self.path(&unit), before.iter().find(|seen| seen.unit.name == unit.name).map(|seen| seen.standing));
+            let Ok((unit, found)) = Unit::look(&guarded.unit, guarded.fence) else {
+                continue;
+            };
+            let (path, was) = (
+                self.path(&unit),
+                before
+                    .iter()
+                    .find(|seen| seen.unit.name == unit.name)
+                    .map(|seen| seen.standing),
+            );
             let facts = Facts::of(guarded, &unit, &found, path.exists(), was);
             let mut report = |why: &str| {
-                let is_open = guarded.is_selected && !facts.has_guard && facts.fault != Some(UnitFault::Missing);
-                holes.unguarded.extend(is_open.then(|| (guarded.service.clone(), why.into())));
+                let is_open = guarded.is_selected
+                    && !facts.has_guard
+                    && facts.fault != Some(UnitFault::Missing);
+                holes
+                    .unguarded
+                    .extend(is_open.then(|| (guarded.service.clone(), why.into())));
             };
             if !allows_root {
                 report("it does not allow root");
@@ -235,16 +321,27 @@ impl Guards {
             }
             if facts.is_own() {
                 report("it runs or enables the unit for itself");
-                let since = if let Some(Standing::Own { runs_since }) = was { runs_since } else { None };
-                let runs_since = (!unit.cgroup.is_empty()).then(|| since.unwrap_or_else(Instant::now));
+                let since = if let Some(Standing::Own { runs_since }) = was {
+                    runs_since
+                } else {
+                    None
+                };
+                let runs_since =
+                    (!unit.cgroup.is_empty()).then(|| since.unwrap_or_else(Instant::now));
                 // A unit that is not installed may come as a copy of the service's.
-                units.extend(
-                    (facts.fault != Some(UnitFault::Missing)).then_some(Seen { unit, standing: Standing::Own { runs_since } }),
-                );
+                units.extend((facts.fault != Some(UnitFault::Missing)).then_some(Seen {
+                    unit,
+                    standing: Standing::Own { runs_since },
+                }));
                 continue;
             }
-            let hole = found.unfenceable().or_else(|| unit.has_no_process(&found).then(|| found.without_process()));
-            holes.unfenced.extend(hole.filter(|_| guarded.is_selected).map(|why| (guarded.service.clone(), why)));
+            let hole = found
+                .unfenceable()
+                .or_else(|| unit.has_no_process(&found).then(|| found.without_process()));
+            holes.unfenced.extend(
+                hole.filter(|_| guarded.is_selected)
+                    .map(|why| (guarded.service.clone(), why)),
+            );
             if !facts.is_claimed() {
                 first_guards.push(guarded);
             } else if !unit.remains && unit.is_stray() {
@@ -253,19 +350,37 @@ impl Guards {
                 has_changed |= unit.restore_stop();
             }
             let added = self.add(&path, &text(&guarded.unit, &unit), &found);
-            units.push(Seen { unit, standing: Standing::Guarded { is_written: added.is_ok() } });
+            units.push(Seen {
+                unit,
+                standing: Standing::Guarded {
+                    is_written: added.is_ok(),
+                },
+            });
             match added {
                 Ok(is_new) => has_changed |= is_new,
-                Err(error) => _ = holes.unguarded.insert(guarded.service.clone(), error.to_string()),
+                Err(error) => {
+                    _ = holes
+                        .unguarded
+                        .insert(guarded.service.clone(), error.to_string())
+                }
             }
         }
         reload_if(has_changed);
         // The node's own instance may have started before systemd has read the guard.
-        let looks = first_guards.into_iter().filter_map(|guarded| Unit::look(&guarded.unit, guarded.fence).ok());
-        for (unit, _) in looks.filter(|(unit, found)| unit.is_busy(found) && !unit.supervisors_file().exists()) {
+        let looks = first_guards
+            .into_iter()
+            .filter_map(|guarded| Unit::look(&guarded.unit, guarded.fence).ok());
+        for (unit, _) in
+            looks.filter(|(unit, found)| unit.is_busy(found) && !unit.supervisors_file().exists())
+        {
             reload_if(remove_guard(&self.path(&unit)).is_ok());
-            let standing = Standing::Own { runs_since: Some(Instant::now()) };
-            units.iter_mut().filter(|seen| seen.unit == unit).for_each(|seen| seen.standing = standing);
+            let standing = Standing::Own {
+                runs_since: Some(Instant::now()),
+            };
+            units
+                .iter_mut()
+                .filter(|seen| seen.unit == unit)
+                .for_each(|seen| seen.standing = standing);
         }
         units
     }
@@ -273,9 +388,14 @@ impl Guards {
     /// Returns whether systemd has yet to read the guard.
     fn add(&self, path: &Path, text: &str, found: &Properties) -> io::Result<bool> {
         if std::fs::read_to_string(path).is_ok_and(|old| old == text) {
-            return Ok(found.get("LoadState") == "loaded" && !found.get("DropInPaths").contains(&file_name(&self.site.logs)));
+            return Ok(found.get("LoadState") == "loaded"
+                && !found
+                    .get("DropInPaths")
+                    .contains(&file_name(&self.site.logs)));
         }
-        write(path, text).map(|()| true).map_err(failed(format!("cannot write to /{UNITS}")))
+        write(path, text)
+            .map(|()| true)
+            .map_err(failed(format!("cannot write to /{UNITS}")))
     }
 
     fn kill(&self, guarded: &Guarded, unit: &Unit) {
@@ -285,7 +405,10 @@ impl Guards {
             unit.name, self.site.node, guarded.service
         );
         tracing::error!("{text}");
-        let _ = log::append(&log::path(&self.site.logs, &guarded.service), log::note(&text).as_bytes());
+        let _ = log::append(
+            &log::path(&self.site.logs, &guarded.service),
+            log::note(&text).as_bytes(),
+        );
     }
 }
 
@@ -296,31 +419,104 @@ mod tests {
     #[test]
     fn a_node_finds_only_its_own_guards() {
         let root = tempfile::tempdir().unwrap();
-        let (dir, nodes) = (root.path().join(UNITS).join("db.service.d"), ["/a", "/b"].map(Path::new));
-        nodes.iter().for_each(|node| write(&dir.join(file_name(node)), "").unwrap());
+        let (dir, nodes) = (
+            root.path().join(UNITS).join("db.service.d"),
+            ["/a", "/b"].map(Path::new),
+        );
+        nodes
+            .iter()
+            .for_each(|node| write(&dir.join(file_name(node)), "").unwrap());
         write(&dir.join("override.conf"), "").unwrap();
-        assert_eq!(guards(root.path(), Some(nodes[0])), [dir.join(file_name(nodes[0]))]);
-        guards(root.path(), None).iter().for_each(|path| remove_guard(path).unwrap());
-        assert_eq!(Vec::from_iter(dir.read_dir().unwrap().map(|entry| entry.unwrap().file_name())), ["override.conf"]);
+        assert_eq!(
+            guards(root.path(), Some(nodes[0])),
+            [dir.join(file_name(nodes[0]))]
+        );
+        guards(root.path(), None)
+            .iter()
+            .for_each(|path| remove_guard(path).unwrap());
+        assert_eq!(
+            Vec::from_iter(
+                dir.read_dir()
+                    .unwrap()
+                    .map(|entry| entry.unwrap().file_name())
+            ),
+            ["override.conf"]
+        );
     }
 
     #[test]
     fn only_a_second_server_is_claimed() {
-        let (guarded, own) = (Some(Standing::Guarded { is_written: false }), Some(Standing::Own { runs_since: None }));
-        let runs = Facts { is_selected: true, is_busy: true, fault: Some(UnitFault::Active), ..Facts::default() };
-        let rests = Facts { is_busy: false, fault: Some(UnitFault::Enabled), ..runs };
-        let freed = Facts { is_selected: false, was: guarded, ..runs };
-        assert!([runs, freed, Facts { was: own, ..rests }, Facts { is_selected: false, ..rests }].into_iter().all(Facts::is_own));
-        let strays = [Facts { has_guard: true, ..runs }, Facts { was: guarded, ..runs }, Facts { uses_dirs: true, ..freed }];
-        assert!(strays.into_iter().all(|facts| facts.is_claimed() && !facts.is_own()));
-        assert!(!rests.is_own() && !Facts { fault: None, was: own, ..rests }.is_own(), "these get their first guard");
+        let (guarded, own) = (
+            Some(Standing::Guarded { is_written: false }),
+            Some(Standing::Own { runs_since: None }),
+        );
+        let runs = Facts {
+            is_selected: true,
+            is_busy: true,
+            fault: Some(UnitFault::Active),
+            ..Facts::default()
+        };
+        let rests = Facts {
+            is_busy: false,
+            fault: Some(UnitFault::Enabled),
+            ..runs
+        };
+        let freed = Facts {
+            is_selected: false,
+            was: guarded,
+            ..runs
+        };
+        assert!(
+            [
+                runs,
+                freed,
+                Facts { was: own, ..rests },
+                Facts {
+                    is_selected: false,
+                    ..rests
+                }
+            ]
+            .into_iter()
+            .all(Facts::is_own)
+        );
+        let strays = [
+            Facts {
+                has_guard: true,
+                ..runs
+            },
+            Facts {
+                was: guarded,
+                ..runs
+            },
+            Facts {
+                uses_dirs: true,
+                ..freed
+            },
+        ];
+        assert!(
+            strays
+                .into_iter()
+                .all(|facts| facts.is_claimed() && !facts.is_own())
+        );
+        assert!(
+            !rests.is_own()
+                && !Facts {
+                    fault: None,
+                    was: own,
+                    ..rests
+                }
+                .is_own(),
+            "these get their first guard"
+        );
     }
 
     #[test]
     fn removing_a_guard_removes_leftover_files() {
         let root = tempfile::tempdir().unwrap();
-        let files =
-            [root.path().join(UNITS).join("db.service.d/guard"), unit::no_stop_file(root.path(), "db.service.d".as_ref())];
+        let files = [
+            root.path().join(UNITS).join("db.service.d/guard"),
+            unit::no_stop_file(root.path(), "db.service.d".as_ref()),
+        ];
         files.iter().for_each(|path| write(path, "").unwrap());
         remove_guard(&files[0]).unwrap();
         assert!(!files[1].exists());

@@ -1,11 +1,13 @@
 //! `pulsar-launch`: turns its own process into a service's program or check.
 //!
-//! Any step here can wait for a mount, so the supervisor takes none of them itself. The supervisor puts this process into its
-//! control group first, and then sends the plan on standard input. That is a socket, and carries the reason back if a step fails.
+//! Any step here can wait for a mount, so the supervisor takes none of them itself. The supervisor
+//! puts this process into its control group first, and then sends the plan on standard input. That
+//! is a socket, and carries the reason back if a step fails.
 //!
 //! Invariants:
 //! - A reason names no path, because all users can read it in `pulsar status`.
-//! - Another node chooses the place of the mount, and its files. Without consent for root, no step as root depends on either.
+//! - Another node chooses the place of the mount, and its files. Without consent for root, no step
+//!   as root depends on either.
 
 use crate::checkpoints::shell as shim;
 use crate::checkpoints::shell::Role;
@@ -81,42 +83,83 @@ fn run(plan: &Plan) -> io::Result<Infallible> {
     let _ = rustix::process::configure_io_flusher_behavior(false);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
-    plan.slack_ns.iter().try_for_each(|slack| prctl::set_timerslack((*slack).into()))?;
+    plan.slack_ns
+        .iter()
+        .try_for_each(|slack| prctl::set_timerslack((*slack).into()))?;
     // The mount may cover `/etc`. A shim stays root, and looks its user up itself.
-    let user = plan.shim.is_none().then(|| join_groups(&plan.user)).transpose()?;
+    let user = plan
+        .shim
+        .is_none()
+        .then(|| join_groups(&plan.user))
+        .transpose()?;
     let places = plan.mount.iter().chain(&plan.more_mounts);
-    places.clone().try_for_each(|place| require_mounted(&place.here))?;
+    places
+        .clone()
+        .try_for_each(|place| require_mounted(&place.here))?;
     let moved = Vec::from_iter(places.filter(|place| place.here != place.expected));
     bind(&moved, user.is_none()).map_err(failed("cannot put the mount in its expected place"))?;
-    let Some(user) = user else { return Err(shim::command(shim::NAME, plan)?.exec()) };
+    let Some(user) = user else {
+        return Err(shim::command(shim::NAME, plan)?.exec());
+    };
     // The program must not outlive a supervisor that dies together with its daemon.
     become_program(plan, &user, Stdio::null(), Some(Signal::SIGKILL))
 }
 
 /// Looks a user up, and gives this process its groups.
 fn join_groups(name: &str) -> io::Result<User> {
-    let user = User::from_name(name)?.ok_or_else(|| io::Error::other(format!("this node has no user {name}")))?;
+    let user = User::from_name(name)?
+        .ok_or_else(|| io::Error::other(format!("this node has no user {name}")))?;
     let joined = initgroups(&CString::new(name)?, user.gid).map_err(io::Error::from);
-    joined.map(|()| user).map_err(failed(format!("cannot become user {name}")))
+    joined
+        .map(|()| user)
+        .map_err(failed(format!("cannot become user {name}")))
 }
 
 /// `orphaned` is the signal that the program gets at its parent's death.
-fn become_program(plan: &Plan, user: &User, input: Stdio, orphaned: Option<Signal>) -> io::Result<Infallible> {
+fn become_program(
+    plan: &Plan,
+    user: &User,
+    input: Stdio,
+    orphaned: Option<Signal>,
+) -> io::Result<Infallible> {
     become_user(user).map_err(failed(format!("cannot become user {}", plan.user)))?;
     // A change of the user resets this.
     prctl::set_pdeathsig(orphaned)?;
     let dir = plan.dir.as_deref().unwrap_or("/");
-    std::env::set_current_dir(dir).map_err(failed(format!("user {} cannot enter its directory", plan.user)))?;
-    let (program, args) = plan.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    std::env::set_current_dir(dir).map_err(failed(format!(
+        "user {} cannot enter its directory",
+        plan.user
+    )))?;
+    let (program, args) = plan
+        .command
+        .split_first()
+        .ok_or(io::ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
-    command.args(args).stdin(input).env_clear().env("HOME", &user.dir);
-    command.envs([("PATH", PATH), ("USER", &user.name), ("LOGNAME", &user.name)]).envs(&plan.env);
-    Err(failed(format!("cannot run its program {program:?} in {dir:?}"))(command.exec()))
+    command
+        .args(args)
+        .stdin(input)
+        .env_clear()
+        .env("HOME", &user.dir);
+    command
+        .envs([
+            ("PATH", PATH),
+            ("USER", &user.name),
+            ("LOGNAME", &user.name),
+        ])
+        .envs(&plan.env);
+    Err(failed(format!(
+        "cannot run its program {program:?} in {dir:?}"
+    ))(command.exec()))
 }
 
-/// After `umount -l`, the daemon still serves a mount that no path reaches. A program would then write to the local disk.
+/// After `umount -l`, the daemon still serves a mount that no path reaches. A program would then
+/// write to the local disk.
 pub(super) fn require_mounted(dir: &str) -> io::Result<()> {
-    let device = |path: &Path| path.metadata().map(|found| found.dev()).map_err(failed("cannot reach the mount"));
+    let device = |path: &Path| {
+        path.metadata()
+            .map(|found| found.dev())
+            .map_err(failed("cannot reach the mount"))
+    };
     let dir = Path::new(dir);
     if dir.parent().map(device).transpose()? == Some(device(dir)?) {
         return Err(io::Error::other("the file system is no longer mounted"));
@@ -125,33 +168,58 @@ pub(super) fn require_mounted(dir: &str) -> io::Result<()> {
 }
 
 fn is_mount_of_pulsar(dir: &str) -> bool {
-    linux::mounts::all().is_ok_and(|all| all.iter().any(|mount| mount.is_pulsar() && mount.dir == Path::new(dir)))
+    linux::mounts::all().is_ok_and(|all| {
+        all.iter()
+            .any(|mount| mount.is_pulsar() && mount.dir == Path::new(dir))
+    })
 }
 
-/// Whether a mount may appear in a place without consent for root. A process that `stays_root` would load libraries from there, so
-/// it needs a place that this machine has given to Pulsar. Any other one needs only a directory that exists.
+/// Whether a mount may appear in a place without consent for root. A process that `stays_root`
+/// would load libraries from there, so it needs a place that this machine has given to Pulsar. Any
+/// other one needs only a directory that exists.
 fn is_harmless_place(dir: &str, stays_root: bool) -> bool {
     is_mount_of_pulsar(dir) || !stays_root && Path::new(dir).is_dir()
 }
 
-/// Shows this node's mounts in the places that the service expects, to this process and its children only. Each step ends for all
-/// of them before the next one, because the first mount could redirect the paths of the others.
+/// Shows this node's mounts in the places that the service expects, to this process and its
+/// children only. Each step ends for all of them before the next one, because the first mount could
+/// redirect the paths of the others.
 fn bind(places: &[&Mount], stays_root: bool) -> io::Result<()> {
     const NOTHING: Option<&str> = None;
     if places.is_empty() {
         return Ok(());
     }
-    if !places.iter().all(|place| place.is_trusted || is_harmless_place(&place.expected, stays_root)) {
-        return Err(io::Error::other("mount the file system there, or allow root on this node"));
+    if !places
+        .iter()
+        .all(|place| place.is_trusted || is_harmless_place(&place.expected, stays_root))
+    {
+        return Err(io::Error::other(
+            "mount the file system there, or allow root on this node",
+        ));
     }
     unshare(CloneFlags::CLONE_NEWNS)?;
-    mount(NOTHING, "/", NOTHING, MsFlags::MS_REC | MsFlags::MS_SLAVE, NOTHING)?;
+    mount(
+        NOTHING,
+        "/",
+        NOTHING,
+        MsFlags::MS_REC | MsFlags::MS_SLAVE,
+        NOTHING,
+    )?;
     // The copy comes first, because a link can lead from that place to this very mount.
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-    let copies = places.iter().map(|place| open_tree(CWD, &*place.here, flags)).collect::<Result<Vec<_>, _>>()?;
-    // On one machine, that place holds the mount of another node. While that node is frozen, a look at it would wait. So would a
-    // mount on top of it, if a program there holds the directory's lock.
-    for place in places.iter().filter(|place| place.is_trusted || is_mount_of_pulsar(&place.expected)) {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_RECURSIVE;
+    let copies = places
+        .iter()
+        .map(|place| open_tree(CWD, &*place.here, flags))
+        .collect::<Result<Vec<_>, _>>()?;
+    // On one machine, that place holds the mount of another node. While that node is frozen, a look
+    // at it would wait. So would a mount on top of it, if a program there holds the directory's
+    // lock.
+    for place in places
+        .iter()
+        .filter(|place| place.is_trusted || is_mount_of_pulsar(&place.expected))
+    {
         let _ = umount2(&*place.expected, MntFlags::MNT_DETACH);
     }
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;

@@ -1,6 +1,8 @@
-//! `pulsar-keeper`: the process that runs the services of one resource group. It runs the supervisor's core.
+//! `pulsar-keeper`: the process that runs the services of one resource group. It runs the
+//! supervisor's core.
 //!
-//! Invariant: the main loop waits for nothing that can hang. So it freezes the programs when their service lease ends.
+//! Invariant: the main loop waits for nothing that can hang. So it freezes the programs when their
+//! service lease ends.
 
 use super::addresses::Addresses;
 use super::cgroup::Cgroup;
@@ -27,7 +29,8 @@ use tokio::time::sleep;
 
 /// The longest time between two steps of the core.
 const TICK: Duration = Duration::from_millis(100);
-/// The number of ticks for which a supervisor that aborts waits for its programs. The next daemon continues that.
+/// The number of ticks for which a supervisor that aborts waits for its programs. The next daemon
+/// continues that.
 const ABORT_TICKS: u32 = 100;
 
 /// The parts of the supervisor that its services share.
@@ -56,7 +59,10 @@ impl Shared {
         self.is_frozen.store(is_frozen, Ordering::Relaxed);
         let traces = self.traces.lock();
         // The group of a unit exists only while the unit has processes.
-        traces.units.iter().for_each(|unit| _ = unit.cgroup.freeze(is_frozen));
+        traces
+            .units
+            .iter()
+            .for_each(|unit| _ = unit.cgroup.freeze(is_frozen));
         traces.programs().freeze(is_frozen)
     }
 
@@ -68,9 +74,16 @@ impl Shared {
         let _ = self.addresses.settle();
         for _ in 0..ABORT_TICKS {
             if traces.clear_programs() {
-                // Another supervisor may start a unit now, and the next daemon must leave that alone.
-                return self
-                    .trace(|traces| (traces.units, traces.addresses, traces.rules, traces.descendants) = Default::default());
+                // Another supervisor may start a unit now, and the next daemon must leave that
+                // alone.
+                return self.trace(|traces| {
+                    (
+                        traces.units,
+                        traces.addresses,
+                        traces.rules,
+                        traces.descendants,
+                    ) = Default::default()
+                });
             }
             std::thread::sleep(TICK);
         }
@@ -80,22 +93,36 @@ impl Shared {
 
 pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
     let setup: Setup = serde_json::from_slice(setup.as_encoded_bytes())?;
-    // A busy systemd can start this supervisor beside its successor, whose socket and traces it would replace.
+    // A busy systemd can start this supervisor beside its successor, whose socket and traces it
+    // would replace.
     if wire::boot_time() > setup.start_by {
-        return Err(io::Error::other("the keeper has started too late, so the daemon starts another one"));
+        return Err(io::Error::other(
+            "the keeper has started too late, so the daemon starts another one",
+        ));
     }
     if setup.unit.is_none() {
-        // The daemon then has no child to wait for, and signals to its process group miss the supervisor.
+        // The daemon then has no child to wait for, and signals to its process group miss the
+        // supervisor.
         nix::unistd::daemon(false, true)?;
     }
     nix::sys::prctl::set_name(&CString::new(SUPERVISOR)?)?;
-    let traces = Traces::new(Cgroup::own()?.child(&format!("pulsar-{}-{}", setup.group, std::process::id())));
+    let traces = Traces::new(Cgroup::own()?.child(&format!(
+        "pulsar-{}-{}",
+        setup.group,
+        std::process::id()
+    )));
     setup.site.supervisors.save(&setup.group, &traces)?;
     traces.cgroup.child("keeper").add(std::process::id())?;
     traces.programs().create()?;
     let (clock, (inputs, inbox)) = (Arc::new(BootClock::default()), mpsc::unbounded_channel());
     let addresses = Addresses::new(clock.clone());
-    let shared = Arc::new(Shared { setup, addresses, inputs, traces: traces.into(), is_frozen: AtomicBool::new(false) });
+    let shared = Arc::new(Shared {
+        setup,
+        addresses,
+        inputs,
+        traces: traces.into(),
+        is_frozen: AtomicBool::new(false),
+    });
     let renewing = shared.clone();
     std::thread::Builder::new().spawn(move || {
         loop {
@@ -103,10 +130,20 @@ pub(crate) fn main(setup: &OsStr) -> io::Result<()> {
             let _ = renewing.addresses.settle();
         }
     })?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let core = Supervisor::new(clock.now());
-    let ended =
-        runtime.block_on(Process { shared: shared.clone(), clock, core, tasks: BTreeMap::new(), term: Term(0) }.run(inbox));
+    let ended = runtime.block_on(
+        Process {
+            shared: shared.clone(),
+            clock,
+            core,
+            tasks: BTreeMap::new(),
+            term: Term(0),
+        }
+        .run(inbox),
+    );
     let aborted = shared.abort();
     runtime.shutdown_background();
     ended.and(aborted)
@@ -126,8 +163,16 @@ type Connection = (mpsc::Sender<Report>, mpsc::Receiver<Directive>);
 impl Process {
     /// Returns when the supervisor must kill whatever is left, and exit.
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Input>) -> io::Result<()> {
-        let (mut terminate, _hangup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-        let (path, _directory) = self.shared.setup.site.supervisors.socket(&self.shared.setup.group)?;
+        let (mut terminate, _hangup) = (
+            signal(SignalKind::terminate())?,
+            signal(SignalKind::hangup())?,
+        );
+        let (path, _directory) = self
+            .shared
+            .setup
+            .site
+            .supervisors
+            .socket(&self.shared.setup.group)?;
         let _ = std::fs::remove_file(&path);
         let listener = UnixListener::bind(path)?;
         let (mut daemon, mut told) = (None::<Connection>, None);
@@ -158,24 +203,33 @@ impl Process {
             if actions.contains(&Action::Abort) || self.core.is_finished() && daemon.is_none() {
                 return Ok(());
             }
-            actions.into_iter().try_for_each(|action| self.perform(action))?;
+            actions
+                .into_iter()
+                .try_for_each(|action| self.perform(action))?;
             if self.shared.is_frozen.load(Ordering::Relaxed) {
                 // systemd may have made the group of a unit since.
                 self.shared.freeze(true)?;
             }
             let report = self.core.report();
             if told.as_ref() != Some(&report)
-                && daemon.as_ref().is_some_and(|(reports, _)| reports.try_send(report.clone()).is_ok())
+                && daemon
+                    .as_ref()
+                    .is_some_and(|(reports, _)| reports.try_send(report.clone()).is_ok())
             {
                 told = Some(report);
             }
         }
     }
 
-    /// Puts a directive on this process's clock. Reading that clock first can only shorten the service lease.
+    /// Puts a directive on this process's clock. Reading that clock first can only shorten the
+    /// service lease.
     fn translate(&mut self, mut directive: Directive) -> Input {
-        directive.service_lease.until = self.clock.now() + directive.service_lease.until.since(wire::boot_time());
-        self.term = directive.orders.as_ref().map_or(self.term, |orders| orders.term);
+        directive.service_lease.until =
+            self.clock.now() + directive.service_lease.until.since(wire::boot_time());
+        self.term = directive
+            .orders
+            .as_ref()
+            .map_or(self.term, |orders| orders.term);
         Input::Directive(directive)
     }
 
@@ -192,16 +246,23 @@ impl Process {
                 tokio::spawn(program::run(self.shared.clone(), *member, self.term, tasks));
                 return Ok(());
             }
-            Action::Check(name, line, limit, is_logged) => (name, Task::Check(line, limit, is_logged)),
+            Action::Check(name, line, limit, is_logged) => {
+                (name, Task::Check(line, limit, is_logged))
+            }
             Action::Resume(name, line) => (name, Task::Resume(line)),
             Action::Readdress(name, addresses) => (name, Task::Readdress(addresses)),
-            Action::Reload(name, edition, line, limit) => (name, Task::Reload(edition, line, limit)),
+            Action::Reload(name, edition, line, limit) => {
+                (name, Task::Reload(edition, line, limit))
+            }
             Action::Stop(name, line) => (name, Task::Stop(line)),
             Action::Kill(name) => (name, Task::Kill),
             Action::Note(name, text) => (name, Task::Note(text)),
             Action::Abort => return Ok(()),
         };
-        self.tasks.get(&name).into_iter().for_each(|tasks| _ = tasks.send(task.clone()));
+        self.tasks
+            .get(&name)
+            .into_iter()
+            .for_each(|tasks| _ = tasks.send(task.clone()));
         Ok(())
     }
 }
@@ -211,7 +272,8 @@ mod tests {
     #[test]
     fn a_late_supervisor_ends_at_once() {
         let site = r#"{"node":"n1","address":"127.0.0.1","keepers":"/proc/none","logs":"/proc/none","is_unit":true}"#;
-        let setup = format!(r#"{{"seat":"db","site":{site},"unit":"keeper.service","start_by":0}}"#);
+        let setup =
+            format!(r#"{{"seat":"db","site":{site},"unit":"keeper.service","start_by":0}}"#);
         let error = super::main(setup.as_ref()).unwrap_err();
         assert!(error.to_string().contains("too late"), "{error}");
     }

@@ -1,4 +1,5 @@
-//! One start of one service in its supervisor: the addresses, the program or the unit, the checks, and the end of all these.
+//! One start of one service in its supervisor: the addresses, the program or the unit, the checks,
+//! and the end of all these.
 
 use super::addresses::Placed;
 use super::cgroup::Cgroup;
@@ -40,7 +41,8 @@ const UNIT_LOOK: Duration = Duration::from_secs(1);
 const END_LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 /// The same for the looks for processes outside its control group.
 const ESCAPE_LOOK: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// Each such look reads a file of every process. So the pause on a large machine grows by this much for each.
+/// Each such look reads a file of every process. So the pause on a large machine grows by this much
+/// for each.
 const ESCAPE_LOOK_EACH: Duration = Duration::from_millis(2);
 /// How long a line may wait for the log's disk.
 const NOTE_TIME_MAX: Duration = Duration::from_millis(200);
@@ -64,7 +66,12 @@ pub(super) enum Task {
 
 /// Describes the end of a process, as the end of a sentence about it.
 pub(crate) fn describe(status: ExitStatus) -> String {
-    match (status.code(), status.signal().and_then(|number| Signal::try_from(number).ok())) {
+    match (
+        status.code(),
+        status
+            .signal()
+            .and_then(|number| Signal::try_from(number).ok()),
+    ) {
         (Some(code), _) => format!("has exited with code {code}"),
         (None, Some(signal)) => format!("was killed by {signal}"),
         (None, None) => "was killed".into(),
@@ -76,7 +83,10 @@ pub(super) fn judge(ended: Option<io::Result<ExitStatus>>, limit: Duration) -> R
     match ended {
         Some(Ok(status)) if status.success() => Ok(()),
         Some(Ok(status)) => Err(describe(status)),
-        Some(Err(error)) => Err(format!("could not start: {}", log::printable(&error.to_string()))),
+        Some(Err(error)) => Err(format!(
+            "could not start: {}",
+            log::printable(&error.to_string())
+        )),
         None => Err(format!("took more than {} s", limit.as_secs_f32())),
     }
 }
@@ -102,14 +112,35 @@ struct Program {
 }
 
 /// Runs a service until the core ends it.
-pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tasks: mpsc::UnboundedReceiver<Task>) {
-    let (name, site, term) = (member.name.clone(), &shared.setup.site, Term(term.0.saturating_add(member.term_lead)));
-    let own =
-        [("PULSAR_SERVICE", name.whole().to_string()), ("PULSAR_NODE", site.node.clone()), ("PULSAR_TERM", term.0.to_string())];
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    member: Member,
+    term: Term,
+    mut tasks: mpsc::UnboundedReceiver<Task>,
+) {
+    let (name, site, term) = (
+        member.name.clone(),
+        &shared.setup.site,
+        Term(term.0.saturating_add(member.term_lead)),
+    );
+    let own = [
+        ("PULSAR_SERVICE", name.whole().to_string()),
+        ("PULSAR_NODE", site.node.clone()),
+        ("PULSAR_TERM", term.0.to_string()),
+    ];
     // The members of a troupe must not be able to tell themselves apart.
-    let own = own.into_iter().take(if GroupKind::of(&name, &member.spec) == GroupKind::Member { 1 } else { usize::MAX });
+    let own = own
+        .into_iter()
+        .take(if GroupKind::of(&name, &member.spec) == GroupKind::Member {
+            1
+        } else {
+            usize::MAX
+        });
     let program = Arc::new(Program {
-        env: own.map(|(key, value)| (key.to_owned(), value)).chain(member.spec.env.clone()).collect(),
+        env: own
+            .map(|(key, value)| (key.to_owned(), value))
+            .chain(member.spec.env.clone())
+            .collect(),
         cgroup: shared.programs().child(&format!("service-{name}")),
         log: log::open(log::path(&site.logs, &name)).ok(),
         taken: Mutex::default(),
@@ -121,7 +152,14 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
         member,
         shared: shared.clone(),
     });
-    program.note(format!("{}{}, in term {}", start_note(&name), site.node, term.0)).await;
+    program
+        .note(format!(
+            "{}{}, in term {}",
+            start_note(&name),
+            site.node,
+            term.0
+        ))
+        .await;
     // A blocking step cannot be cancelled, so the end must come after it.
     let prepared = program.blocking(Program::prepare).await;
     let mut work = JoinSet::new();
@@ -136,14 +174,24 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
     let (mut is_forced, stop) = loop {
         while work.try_join_next().is_some() {}
         match tasks.recv().await {
-            Some(Task::Check(line, limit, is_logged)) => _ = work.spawn(program.clone().check(line, limit, is_logged)),
-            Some(Task::Resume(line)) => _ = work.spawn(program.clone().live(prepared.clone(), line, true)),
+            Some(Task::Check(line, limit, is_logged)) => {
+                _ = work.spawn(program.clone().check(line, limit, is_logged))
+            }
+            Some(Task::Resume(line)) => {
+                _ = work.spawn(program.clone().live(prepared.clone(), line, true))
+            }
             Some(Task::Readdress(next)) => {
                 let done = program.blocking(move |this| this.readdress(&next)).await;
-                let why = |error: io::Error| Reason::Lost(format!("addresses: {}", log::printable(&error.to_string())));
-                let _ = shared.inputs.send(Input::Readdressed(name.clone(), done.map_err(why)));
+                let why = |error: io::Error| {
+                    Reason::Lost(format!("addresses: {}", log::printable(&error.to_string())))
+                };
+                let _ = shared
+                    .inputs
+                    .send(Input::Readdressed(name.clone(), done.map_err(why)));
             }
-            Some(Task::Reload(edition, line, limit)) => _ = work.spawn(program.clone().reload(edition, line, limit)),
+            Some(Task::Reload(edition, line, limit)) => {
+                _ = work.spawn(program.clone().reload(edition, line, limit))
+            }
             Some(Task::Note(text)) => program.note(text).await,
             Some(Task::Stop(line)) => break (false, line),
             Some(Task::Kill) | None => break (true, None),
@@ -157,7 +205,11 @@ pub(super) async fn run(shared: Arc<Shared>, member: Member, term: Term, mut tas
         let _ = program.blocking(Program::ask_to_end).await;
     }
     let mut pause = END_LOOK.0;
-    while !program.blocking(move |program| Ok(program.finish(is_forced))).await.unwrap_or(false) {
+    while !program
+        .blocking(move |program| Ok(program.finish(is_forced)))
+        .await
+        .unwrap_or(false)
+    {
         match timeout(pause, tasks.recv()).await {
             Ok(Some(Task::Note(text))) => program.note(text).await,
             Ok(Some(Task::Kill)) => is_forced = true,
@@ -177,12 +229,19 @@ impl Program {
     }
 
     fn output(&self) -> Stdio {
-        self.log.as_ref().and_then(|log| log.try_clone().ok()).map_or_else(Stdio::null, Stdio::from)
+        self.log
+            .as_ref()
+            .and_then(|log| log.try_clone().ok())
+            .map_or_else(Stdio::null, Stdio::from)
     }
 
     async fn note(self: &Arc<Self>, text: String) {
         let line = log::note(&text);
-        let written = self.blocking(move |this| this.log.iter().try_for_each(|mut log| log.write_all(line.as_bytes())));
+        let written = self.blocking(move |this| {
+            this.log
+                .iter()
+                .try_for_each(|mut log| log.write_all(line.as_bytes()))
+        });
         let _ = timeout(NOTE_TIME_MAX, written).await;
     }
 
@@ -196,12 +255,19 @@ impl Program {
 
     fn rules(&self) -> Option<Rules> {
         let Member { name, spec, .. } = &self.member;
-        spec.hold.then(|| Rules::new(name, spec.ip.iter().map(|address| address.ip).collect()))
+        spec.hold
+            .then(|| Rules::new(name, spec.ip.iter().map(|address| address.ip).collect()))
     }
 
     fn role(&self) -> Option<Role> {
-        let Member { name, spec, born, .. } = &self.member;
-        let address = Address { supervisors: self.shared.setup.site.supervisors.clone(), name: name.clone(), born: *born };
+        let Member {
+            name, spec, born, ..
+        } = &self.member;
+        let address = Address {
+            supervisors: self.shared.setup.site.supervisors.clone(),
+            name: name.clone(),
+            born: *born,
+        };
         match GroupKind::of(name, spec) {
             GroupKind::Member => Some(Role::Member(address)),
             GroupKind::Kept => Some(Role::Keep(address, spec.keep, self.rules())),
@@ -214,14 +280,21 @@ impl Program {
         let (spec, shared) = (&self.member.spec, &self.shared);
         let (placed, unit) = (
             addresses::place(&spec.ip, shared.setup.site.address)?,
-            spec.unit.as_deref().map(|unit| Unit::find(unit, spec.fence)).transpose()?,
+            spec.unit
+                .as_deref()
+                .map(|unit| Unit::find(unit, spec.fence))
+                .transpose()?,
         );
         *self.taken.lock() = (placed.clone(), unit.clone());
         if spec.has_program() {
             // The sessions of a unit such as sshd have always outlived it.
             let end_with_it = unit.is_none() || spec.fence == Fence::Checked;
-            let home = unit.as_ref().map_or(&self.cgroup, |unit| &unit.cgroup).clone();
-            *self.descendants.lock() = Descendants::reserve(self.member.name.clone(), home, end_with_it);
+            let home = unit
+                .as_ref()
+                .map_or(&self.cgroup, |unit| &unit.cgroup)
+                .clone();
+            *self.descendants.lock() =
+                Descendants::reserve(self.member.name.clone(), home, end_with_it);
         }
         let descendants = self.descendants();
         if !placed.is_empty() || unit.is_some() || descendants.is_some() {
@@ -234,16 +307,23 @@ impl Program {
         }
         self.rules().iter().try_for_each(Rules::add)?;
         let slack_ns = descendants.map(|own| own.slack_ns);
-        unit.iter().try_for_each(|unit| unit.prepare(shared.setup.unit.as_deref(), &self.env, slack_ns))?;
+        unit.iter()
+            .try_for_each(|unit| unit.prepare(shared.setup.unit.as_deref(), &self.env, slack_ns))?;
         shared.addresses.want(&placed, true);
-        if placed.is_empty() { Ok(()) } else { shared.addresses.settle() }
+        if placed.is_empty() {
+            Ok(())
+        } else {
+            shared.addresses.settle()
+        }
     }
 
     /// Replaces the addresses. Those that stay are not touched.
     fn readdress(&self, next: &[spec::Address]) -> io::Result<()> {
         let (shared, old) = (&self.shared, self.taken.lock().0.clone());
         let placed = addresses::replace(&old, next, shared.setup.site.address)?;
-        let lacking = |all: &[Placed], others: &[Placed]| Vec::from_iter(all.iter().filter(|own| !others.contains(own)).cloned());
+        let lacking = |all: &[Placed], others: &[Placed]| {
+            Vec::from_iter(all.iter().filter(|own| !others.contains(own)).cloned())
+        };
         let (new, gone) = (lacking(&placed, &old), lacking(&old, &placed));
         shared.trace(|traces| traces.addresses.extend(new.iter().cloned()))?;
         self.taken.lock().0 = placed;
@@ -256,16 +336,25 @@ impl Program {
         self.shared.addresses.want(placed, false);
         let _ = self.shared.addresses.settle();
         addresses::give_up(placed);
-        let _ = self.shared.trace(|traces| traces.addresses.retain(|other| !placed.contains(other)));
+        let _ = self
+            .shared
+            .trace(|traces| traces.addresses.retain(|other| !placed.contains(other)));
     }
 
     /// Starts the program if it `should_run`, and reports its start and its end.
-    async fn live(self: Arc<Self>, mut prepared: Result<(), String>, before_start: Option<String>, should_run: bool) {
+    async fn live(
+        self: Arc<Self>,
+        mut prepared: Result<(), String>,
+        before_start: Option<String>,
+        should_run: bool,
+    ) {
         // The administrator may have started the unit during a maintenance.
         let is_running = self.unit().is_some_and(|unit| !unit.cgroup.is_empty());
         if let (Ok(()), Some(line), false) = (&prepared, &before_start, is_running) {
             // The core ends a start that takes too long.
-            let ended = self.run_line(line, BEFORE_START, TIME_MAX, [self.output(), self.output()]).await;
+            let ended = self
+                .run_line(line, BEFORE_START, TIME_MAX, [self.output(), self.output()])
+                .await;
             prepared = ended.map_err(|why| format!("its command before the start {why}"));
         }
         let ended = match (prepared, self.unit()) {
@@ -274,13 +363,21 @@ impl Program {
             (Ok(()), Some(unit)) => self.run_unit(unit).await,
             (Ok(()), None) => self.run_command().await,
         };
-        if self.member.spec.unit.is_some() && spawn_blocking(unit::is_shutting_down).await.unwrap_or(false) {
+        if self.member.spec.unit.is_some()
+            && spawn_blocking(unit::is_shutting_down)
+                .await
+                .unwrap_or(false)
+        {
             let _ = self.shared.inputs.send(Input::Leave);
             return;
         }
         self.kill_escaped().await;
-        let why = ended.unwrap_or_else(|error| Reason::CannotStart(log::printable(&error.to_string())));
-        let _ = self.shared.inputs.send(Input::Exited(self.member.name.clone(), why));
+        let why =
+            ended.unwrap_or_else(|error| Reason::CannotStart(log::printable(&error.to_string())));
+        let _ = self
+            .shared
+            .inputs
+            .send(Input::Exited(self.member.name.clone(), why));
     }
 
     async fn watch_addresses(self: Arc<Self>) {
@@ -288,7 +385,10 @@ impl Program {
             sleep(addresses::RENEW).await;
             let placed = self.taken.lock().0.clone();
             if let Some(why) = self.shared.addresses.loss(&placed) {
-                let _ = self.shared.inputs.send(Input::Unreachable(self.member.name.clone(), why));
+                let _ = self
+                    .shared
+                    .inputs
+                    .send(Input::Unreachable(self.member.name.clone(), why));
             }
         }
     }
@@ -306,14 +406,22 @@ impl Program {
         }
     }
 
-    /// Fails the service if a process has left its control group. A supervisor without a service lease ends nothing, so this
-    /// kills at once.
+    /// Fails the service if a process has left its control group. A supervisor without a service
+    /// lease ends nothing, so this kills at once.
     async fn kill_escaped(self: &Arc<Self>) {
-        let Some(descendants) = self.descendants().filter(|_| self.member.spec.fence == Fence::Checked) else { return };
+        let Some(descendants) = self
+            .descendants()
+            .filter(|_| self.member.spec.fence == Fence::Checked)
+        else {
+            return;
+        };
         let look = self.blocking(move |this| {
             if let Some(why) = descendants.escape(this.unit().as_ref()) {
                 let why = Reason::Escaped(format!("{why}; {WAIVER}"));
-                let _ = this.shared.inputs.send(Input::Exited(this.member.name.clone(), why));
+                let _ = this
+                    .shared
+                    .inputs
+                    .send(Input::Exited(this.member.name.clone(), why));
                 descendants.kill();
             }
             Ok(())
@@ -321,9 +429,15 @@ impl Program {
         let _ = look.await;
     }
 
-    /// logind can take seconds to move `su`, and the service would count as ready by then. `su` forks only afterwards.
+    /// logind can take seconds to move `su`, and the service would count as ready by then. `su`
+    /// forks only afterwards.
     async fn until_session_opens(self: &Arc<Self>) {
-        let program = self.member.spec.command.first().and_then(|path| path.rsplit('/').next());
+        let program = self
+            .member
+            .spec
+            .command
+            .first()
+            .and_then(|path| path.rsplit('/').next());
         if self.member.spec.fence == Fence::Checked && matches!(program, Some("su" | "runuser")) {
             while self.cgroup.child("main").processes().len() == 1 {
                 sleep(ESCAPE_LOOK.0).await;
@@ -333,7 +447,10 @@ impl Program {
     }
 
     fn tell_started(&self) {
-        let _ = self.shared.inputs.send(Input::Started(self.member.name.clone()));
+        let _ = self
+            .shared
+            .inputs
+            .send(Input::Started(self.member.name.clone()));
     }
 
     async fn run_command(self: &Arc<Self>) -> io::Result<Reason> {
@@ -344,13 +461,27 @@ impl Program {
         if let Some(role) = self.role() {
             return self.run_shim(role).await;
         }
-        let mut child = self.launch(self.member.spec.command.clone(), None, "main", [self.output(), self.output()]).await?;
+        let mut child = self
+            .launch(
+                self.member.spec.command.clone(),
+                None,
+                "main",
+                [self.output(), self.output()],
+            )
+            .await?;
         *self.main.lock() = child.id();
         self.until_session_opens().await;
         self.tell_started();
         let status = child.wait().await?;
         *self.main.lock() = None;
-        Ok(Reason::Other(describe(status) + if status.success() { ", but must stay in the foreground" } else { "" }))
+        Ok(Reason::Other(
+            describe(status)
+                + if status.success() {
+                    ", but must stay in the foreground"
+                } else {
+                    ""
+                },
+        ))
     }
 
     /// Returns the shim's last message.
@@ -359,27 +490,55 @@ impl Program {
         own.set_nonblocking(true)?;
         *self.shim.lock() = Some(own.try_clone()?);
         let output = [OwnedFd::from(theirs).into(), self.output()];
-        let mut child = self.launch(self.member.spec.command.clone(), Some(role), "main", output).await?;
+        let mut child = self
+            .launch(self.member.spec.command.clone(), Some(role), "main", output)
+            .await?;
         self.tell_started();
         let mut words = Vec::new();
         UnixStream::from_std(own)?.read_to_end(&mut words).await?;
         child.wait().await?;
-        Ok(if words.is_empty() { Reason::Lost("cell".into()) } else { log::printable(&String::from_utf8_lossy(&words)).into() })
+        Ok(if words.is_empty() {
+            Reason::Lost("cell".into())
+        } else {
+            log::printable(&String::from_utf8_lossy(&words)).into()
+        })
     }
 
     async fn run_unit(self: &Arc<Self>, unit: Unit) -> io::Result<Reason> {
-        for mount in Vec::from_iter(self.member.mount.iter().chain(&self.member.more_mounts).cloned()) {
+        for mount in Vec::from_iter(
+            self.member
+                .mount
+                .iter()
+                .chain(&self.member.more_mounts)
+                .cloned(),
+        ) {
             spawn_blocking(move || launch::require_mounted(&mount.here)).await??;
         }
         let mut journal = unit.journal_command();
-        *self.journal.lock() =
-            journal.stdin(Stdio::null()).stdout(self.output()).stderr(Stdio::null()).kill_on_drop(true).spawn().ok();
+        *self.journal.lock() = journal
+            .stdin(Stdio::null())
+            .stdout(self.output())
+            .stderr(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .ok();
         let mut start = unit.command("start");
-        if !start.stdin(Stdio::null()).stdout(self.output()).stderr(self.output()).kill_on_drop(true).status().await?.success() {
+        if !start
+            .stdin(Stdio::null())
+            .stdout(self.output())
+            .stderr(self.output())
+            .kill_on_drop(true)
+            .status()
+            .await?
+            .success()
+        {
             return Err(io::Error::other("the start of its unit has failed"));
         }
         self.kill_escaped().await;
-        if let Some(why) = self.blocking(|this| Ok(this.unit().and_then(|unit| unit.empty_start()))).await? {
+        if let Some(why) = self
+            .blocking(|this| Ok(this.unit().and_then(|unit| unit.empty_start())))
+            .await?
+        {
             // Only its own commands can undo such a start, so a kill must not interrupt them.
             unit.command("stop")
                 .stdin(Stdio::null())
@@ -398,11 +557,18 @@ impl Program {
             // systemd does not answer while it reloads itself.
             match spawn_blocking(move || unit.activity()).await? {
                 Ok(Activity::Active) | Err(_) => away = Duration::ZERO,
-                // The upgrade of a package restarts its unit, and a kill would interrupt the shutdown.
-                Ok(Activity::Restarting) if away < self.member.spec.stop_time() => away += UNIT_LOOK,
-                Ok(Activity::Restarting) => return Ok(Reason::Lost("unit, whose restart takes too long".into())),
+                // The upgrade of a package restarts its unit, and a kill would interrupt the
+                // shutdown.
+                Ok(Activity::Restarting) if away < self.member.spec.stop_time() => {
+                    away += UNIT_LOOK
+                }
+                Ok(Activity::Restarting) => {
+                    return Ok(Reason::Lost("unit, whose restart takes too long".into()));
+                }
                 Ok(Activity::Empty) => return Ok(Reason::Lost("last process".into())),
-                Ok(Activity::Ended(result)) => return Ok(Reason::Lost(format!("unit, with the result {result}"))),
+                Ok(Activity::Ended(result)) => {
+                    return Ok(Reason::Lost(format!("unit, with the result {result}")));
+                }
             }
         }
     }
@@ -415,9 +581,17 @@ impl Program {
         group: &'static str,
         [out, errors]: [Stdio; 2],
     ) -> io::Result<Child> {
-        let Member { spec, mount, more_mounts, .. } = &self.member;
+        let Member {
+            spec,
+            mount,
+            more_mounts,
+            ..
+        } = &self.member;
         // A check may use `su`: it serves nobody, and has only a few seconds.
-        let slack_ns = self.descendants().filter(|_| group == "main").map(|own| own.slack_ns);
+        let slack_ns = self
+            .descendants()
+            .filter(|_| group == "main")
+            .map(|own| own.slack_ns);
         let plan = Plan {
             command,
             user: spec.user().into(),
@@ -431,17 +605,27 @@ impl Program {
         let ((mut socket, theirs), mut refusal) = (UnixStream::pair()?, String::new());
         let theirs = theirs.into_std()?;
         theirs.set_nonblocking(false)?;
-        let child =
-            Command::new(OWN_PROGRAM).arg(launch::NAME).stdin(OwnedFd::from(theirs)).stdout(out).stderr(errors).spawn()?;
+        let child = Command::new(OWN_PROGRAM)
+            .arg(launch::NAME)
+            .stdin(OwnedFd::from(theirs))
+            .stdout(out)
+            .stderr(errors)
+            .spawn()?;
         let pid = child.id().ok_or(io::ErrorKind::NotFound)?;
-        self.blocking(move |this| this.cgroup.child(group).add(pid)).await?;
+        self.blocking(move |this| this.cgroup.child(group).add(pid))
+            .await?;
         socket.write_all(&serde_json::to_vec(&plan)?).await?;
         socket.shutdown().await?;
         socket.read_to_string(&mut refusal).await?;
-        if refusal.is_empty() { Ok(child) } else { Err(io::Error::other(refusal)) }
+        if refusal.is_empty() {
+            Ok(child)
+        } else {
+            Err(io::Error::other(refusal))
+        }
     }
 
-    /// Runs a line for the shell in a control group of its own. The error ends a sentence about the line.
+    /// Runs a line for the shell in a control group of its own. The error ends a sentence about the
+    /// line.
     async fn run_line(
         self: &Arc<Self>,
         line: &str,
@@ -449,9 +633,22 @@ impl Program {
         limit: Duration,
         output: [Stdio; 2],
     ) -> Result<(), String> {
-        let main = self.main.lock().map(|pid| format!("export MAINPID={pid}; ")).unwrap_or_default();
-        let run =
-            async { self.launch(vec!["/bin/sh".into(), "-c".into(), main + line], None, group, output).await?.wait().await };
+        let main = self
+            .main
+            .lock()
+            .map(|pid| format!("export MAINPID={pid}; "))
+            .unwrap_or_default();
+        let run = async {
+            self.launch(
+                vec!["/bin/sh".into(), "-c".into(), main + line],
+                None,
+                group,
+                output,
+            )
+            .await?
+            .wait()
+            .await
+        };
         let result = judge(timeout(limit, run).await.ok(), limit);
         self.cgroup.child(group).kill();
         result
@@ -460,23 +657,50 @@ impl Program {
     async fn reload(self: Arc<Self>, edition: Edition, line: Option<String>, limit: Duration) {
         self.note(format!("reloading {}", self.member.name)).await;
         let result = match (line, self.unit()) {
-            (Some(line), _) => self.run_line(&line, RELOAD, limit, [self.output(), self.output()]).await,
+            (Some(line), _) => {
+                self.run_line(&line, RELOAD, limit, [self.output(), self.output()])
+                    .await
+            }
             (None, Some(unit)) => {
                 let mut command = unit.command("reload");
-                let run = command.stdin(Stdio::null()).stdout(self.output()).stderr(self.output()).kill_on_drop(true).status();
+                let run = command
+                    .stdin(Stdio::null())
+                    .stdout(self.output())
+                    .stderr(self.output())
+                    .kill_on_drop(true)
+                    .status();
                 judge(timeout(limit, run).await.ok(), limit)
             }
             (None, None) => Err("has no command".into()),
         };
-        let _ = self.shared.inputs.send(Input::Reloaded(self.member.name.clone(), edition, result));
+        let _ = self
+            .shared
+            .inputs
+            .send(Input::Reloaded(self.member.name.clone(), edition, result));
     }
 
-    /// Runs the administrator's line for a stop, and waits for the first process of the program. Returns whether time has run out.
-    async fn stop_with(self: &Arc<Self>, line: String, tasks: &mut mpsc::UnboundedReceiver<Task>) -> bool {
-        let Some(main) = self.main.lock().map(|pid| Pid::from_raw(pid.cast_signed())) else { return false };
+    /// Runs the administrator's line for a stop, and waits for the first process of the program.
+    /// Returns whether time has run out.
+    async fn stop_with(
+        self: &Arc<Self>,
+        line: String,
+        tasks: &mut mpsc::UnboundedReceiver<Task>,
+    ) -> bool {
+        let Some(main) = self.main.lock().map(|pid| Pid::from_raw(pid.cast_signed())) else {
+            return false;
+        };
         let stopped = async {
-            match self.run_line(&line, "stop", TIME_MAX, [self.output(), self.output()]).await {
-                Err(why) => self.note(format!("the command for the stop {why}, so {} gets SIGTERM", self.member.name)).await,
+            match self
+                .run_line(&line, "stop", TIME_MAX, [self.output(), self.output()])
+                .await
+            {
+                Err(why) => {
+                    self.note(format!(
+                        "the command for the stop {why}, so {} gets SIGTERM",
+                        self.member.name
+                    ))
+                    .await
+                }
                 Ok(()) => {
                     while kill(main, None).is_ok() {
                         sleep(END_LOOK.1 / 10).await;
@@ -501,13 +725,22 @@ impl Program {
     }
 
     async fn check(self: Arc<Self>, line: String, limit: Duration, is_logged: bool) {
-        let errors = if is_logged { self.output() } else { Stdio::null() };
-        let result = self.run_line(&line, CHECK, limit, [Stdio::null(), errors]).await;
+        let errors = if is_logged {
+            self.output()
+        } else {
+            Stdio::null()
+        };
+        let result = self
+            .run_line(&line, CHECK, limit, [Stdio::null(), errors])
+            .await;
         // A server outside its group must not count as ready.
         if result.is_ok() && !self.has_passed_check.swap(true, Ordering::Relaxed) {
             self.kill_escaped().await;
         }
-        let _ = self.shared.inputs.send(Input::Checked(self.member.name.clone(), result));
+        let _ = self
+            .shared
+            .inputs
+            .send(Input::Checked(self.member.name.clone(), result));
     }
 
     fn ask_to_end(&self) -> io::Result<()> {
@@ -516,9 +749,14 @@ impl Program {
         }
         self.unit().iter().for_each(Unit::stop);
         // A stopped process would not see the request.
-        [Signal::SIGTERM, Signal::SIGCONT].into_iter().for_each(|signal| self.cgroup.child("main").signal(signal));
+        [Signal::SIGTERM, Signal::SIGCONT]
+            .into_iter()
+            .for_each(|signal| self.cgroup.child("main").signal(signal));
         // The commands of a unit may use `su` for its stop.
-        self.descendants().filter(|_| self.unit().is_none()).iter().for_each(|own| _ = own.signal(Some(Signal::SIGTERM)));
+        self.descendants()
+            .filter(|_| self.unit().is_none())
+            .iter()
+            .for_each(|own| _ = own.signal(Some(Signal::SIGTERM)));
         Ok(())
     }
 
@@ -527,14 +765,18 @@ impl Program {
         if is_forced {
             self.cgroup.kill()
         } else {
-            [CHECK, BEFORE_START, RELOAD].into_iter().for_each(|group| self.cgroup.child(group).kill());
+            [CHECK, BEFORE_START, RELOAD]
+                .into_iter()
+                .for_each(|group| self.cgroup.child(group).kill());
         }
         let ((placed, unit), descendants) = (self.taken.lock().clone(), self.descendants());
         let has_escaped = |signal| descendants.as_ref().is_some_and(|own| own.signal(signal));
         if is_forced {
             has_escaped(Some(Signal::SIGKILL));
         }
-        if !unit.as_ref().is_none_or(if is_forced { Unit::clear } else { Unit::finish })
+        if !unit
+            .as_ref()
+            .is_none_or(if is_forced { Unit::clear } else { Unit::finish })
             || !self.cgroup.is_empty()
             || has_escaped(None)
         {
@@ -552,8 +794,12 @@ impl Program {
             self.give_up(&placed);
             self.rules().iter().for_each(Rules::remove);
             let _ = self.shared.trace(|traces| {
-                traces.descendants.retain(|other| Some(other) != descendants.as_ref());
-                traces.rules.retain(|other| Some(other) != self.rules().as_ref());
+                traces
+                    .descendants
+                    .retain(|other| Some(other) != descendants.as_ref());
+                traces
+                    .rules
+                    .retain(|other| Some(other) != self.rules().as_ref());
                 traces.units.retain(|other| Some(other) != unit.as_ref());
             });
         }

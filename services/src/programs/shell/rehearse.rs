@@ -1,6 +1,8 @@
-//! Tries the steps of a start without their effects: the addresses, the user, the directory, the programs, and what a unit needs.
+//! Tries the steps of a start without their effects: the addresses, the user, the directory, the
+//! programs, and what a unit needs.
 //!
-//! The steps use the supervisor's own code. A shell takes the place of the program, so it sees what the program would see.
+//! The steps use the supervisor's own code. A shell takes the place of the program, so it sees what
+//! the program would see.
 //!
 //! Invariant: the daemon itself never touches a mount here, because it would wait for itself.
 
@@ -29,7 +31,8 @@ use tokio::time::timeout;
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// The limit of the output that the daemon reads.
 const BYTES_MAX: u64 = 4096;
-/// Takes pairs of a test and a path. Prints the number of the first pair that fails, or else the owner of the directory.
+/// Takes pairs of a test and a path. Prints the number of the first pair that fails, or else the
+/// owner of the directory.
 const SEARCH: &str = r#"
 has() {
     case $1$2 in
@@ -62,16 +65,53 @@ struct Outline {
 }
 
 pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
-    let (Rehearsal { name, spec, lines, mount, more_mounts, is_fit, .. }, own) = (rehearsal, site.address);
+    let (
+        Rehearsal {
+            name,
+            spec,
+            lines,
+            mount,
+            more_mounts,
+            is_fit,
+            ..
+        },
+        own,
+    ) = (rehearsal, site.address);
     let copy = spec.clone();
-    let Outline { mut found, mut needs, user } = spawn_blocking(move || outline(&copy, own, is_fit)).await.ok()?;
+    let Outline {
+        mut found,
+        mut needs,
+        user,
+    } = spawn_blocking(move || outline(&copy, own, is_fit))
+        .await
+        .ok()?;
     if !is_fit || found.fault.is_some() {
         return Some(found);
     }
-    needs.extend(lines.iter().filter_map(|line| first_word(line)).map(|word| Need::Word(word.into())));
-    let names = [("PULSAR_SERVICE", name.as_str()), ("PULSAR_NODE", &site.node), ("PULSAR_TERM", "0")];
-    let env = names.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).chain(spec.env.clone()).collect();
-    let plan = Plan { user: spec.user().into(), env, dir: spec.dir.clone(), mount, more_mounts, ..Plan::default() };
+    needs.extend(
+        lines
+            .iter()
+            .filter_map(|line| first_word(line))
+            .map(|word| Need::Word(word.into())),
+    );
+    let names = [
+        ("PULSAR_SERVICE", name.as_str()),
+        ("PULSAR_NODE", &site.node),
+        ("PULSAR_TERM", "0"),
+    ];
+    let env = names
+        .into_iter()
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .chain(spec.env.clone())
+        .collect();
+    let plan = Plan {
+        user: spec.user().into(),
+        env,
+        dir: spec.dir.clone(),
+        mount,
+        more_mounts,
+        ..Plan::default()
+    };
     let shell = |line: &str, args: Vec<String>| Plan {
         command: [vec!["/bin/sh".into(), "-c".into(), line.into()], args].concat(),
         ..plan.clone()
@@ -82,10 +122,25 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
             Need::Word(word) => ["-c".into(), word.clone()],
             Need::Path(path) => ["-e".into(), path.clone()],
         });
-        match launch(&shell(SEARCH, ["sh".into()].into_iter().chain(pairs).collect()), Stdio::piped(), TIME_MAX).await? {
-            Err(error) => found.fault = Some(format!("could not start it: {}", log::printable(&error.to_string()))),
+        match launch(
+            &shell(SEARCH, ["sh".into()].into_iter().chain(pairs).collect()),
+            Stdio::piped(),
+            TIME_MAX,
+        )
+        .await?
+        {
+            Err(error) => {
+                found.fault = Some(format!(
+                    "could not start it: {}",
+                    log::printable(&error.to_string())
+                ))
+            }
             Ok((_, said)) => {
-                match said.trim().split_once(' ').and_then(|(word, number)| Some((word, number.parse::<u32>().ok()?))) {
+                match said
+                    .trim()
+                    .split_once(' ')
+                    .and_then(|(word, number)| Some((word, number.parse::<u32>().ok()?)))
+                {
                     Some(("lacks", at)) => {
                         found.fault = needs.get(at as usize).map(|need| match need {
                             Need::Program(path) | Need::Word(path) => {
@@ -103,22 +158,44 @@ pub(crate) async fn run(site: &Site, rehearsal: Rehearsal) -> Option<Findings> {
         }
     }
     if let Some(line) = spec.check.as_ref().filter(|_| found.fault.is_none()) {
-        let ended = launch(&shell(line, Vec::new()), Stdio::null(), spec.check_timeout()).await;
-        found.check = Some(judge(ended.map(|ended| ended.map(|(status, _)| status)), spec.check_timeout()));
+        let ended = launch(
+            &shell(line, Vec::new()),
+            Stdio::null(),
+            spec.check_timeout(),
+        )
+        .await;
+        found.check = Some(judge(
+            ended.map(|ended| ended.map(|(status, _)| status)),
+            spec.check_timeout(),
+        ));
     }
     Some(found)
 }
 
-/// The program of a line for the shell, if that is plain to see. Files in `/run` appear only with the start.
+/// The program of a line for the shell, if that is plain to see. Files in `/run` appear only with
+/// the start.
 fn first_word(line: &str) -> Option<&str> {
-    let is_plain = |word: &&str| word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
-    line.split_whitespace().next().filter(is_plain).filter(|word| !word.starts_with("/run/"))
+    let is_plain = |word: &&str| {
+        word.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte))
+    };
+    line.split_whitespace()
+        .next()
+        .filter(is_plain)
+        .filter(|word| !word.starts_with("/run/"))
 }
 
-/// See [`Findings::users`]. A unit that runs as root often becomes the owner of its directory. This blocks.
+/// See [`Findings::users`]. A unit that runs as root often becomes the owner of its directory. This
+/// blocks.
 fn ids(user: Option<User>, owner: u32) -> Option<BTreeMap<String, u32>> {
-    let all = user.into_iter().chain(User::from_uid(Uid::from_raw(owner)).ok()?);
-    Some(all.filter(|user| !user.uid.is_root()).map(|user| (user.name, user.uid.as_raw())).collect())
+    let all = user
+        .into_iter()
+        .chain(User::from_uid(Uid::from_raw(owner)).ok()?);
+    Some(
+        all.filter(|user| !user.uid.is_root())
+            .map(|user| (user.name, user.uid.as_raw()))
+            .collect(),
+    )
 }
 
 /// This blocks.
@@ -126,27 +203,65 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
     let mut outline = Outline::default();
     for address in &spec.ip {
         if let Err(error) = addresses::place(std::slice::from_ref(address), own) {
-            outline.found.taken.extend((error.kind() == io::ErrorKind::AddrInUse).then_some(address.ip));
-            outline.found.fault.get_or_insert_with(|| log::printable(&error.to_string()));
+            outline
+                .found
+                .taken
+                .extend((error.kind() == io::ErrorKind::AddrInUse).then_some(address.ip));
+            outline
+                .found
+                .fault
+                .get_or_insert_with(|| log::printable(&error.to_string()));
         }
     }
     if !is_fit {
-        return Outline { found: Findings { fault: None, ..outline.found }, ..Outline::default() };
+        return Outline {
+            found: Findings {
+                fault: None,
+                ..outline.found
+            },
+            ..Outline::default()
+        };
     }
-    let tools = spec.ip.iter().filter(|_| spec.hold).map(|address| if address.ip.is_ipv4() { "iptables" } else { "ip6tables" });
-    let is_installed = |tool: &&str| launch::PATH.split(':').any(|dir| std::path::Path::new(dir).join(tool).exists());
+    let tools = spec.ip.iter().filter(|_| spec.hold).map(|address| {
+        if address.ip.is_ipv4() {
+            "iptables"
+        } else {
+            "ip6tables"
+        }
+    });
+    let is_installed = |tool: &&str| {
+        launch::PATH
+            .split(':')
+            .any(|dir| std::path::Path::new(dir).join(tool).exists())
+    };
     if let Some(tool) = tools.into_iter().find(|tool| !is_installed(tool)) {
-        outline.found.fault.get_or_insert(format!("has no {tool}, which --hold needs"));
+        outline
+            .found
+            .fault
+            .get_or_insert(format!("has no {tool}, which --hold needs"));
     }
-    outline.needs.extend(spec.care.more_dirs.iter().cloned().map(Need::Path));
-    outline.needs.extend(spec.command.first().cloned().map(Need::Program));
+    outline
+        .needs
+        .extend(spec.care.more_dirs.iter().cloned().map(Need::Path));
+    outline
+        .needs
+        .extend(spec.command.first().cloned().map(Need::Program));
     let mut user = Some(spec.user().to_owned());
     // systemd does not answer while it reloads itself, and that proves nothing.
-    if let Some(Ok(unit)) = spec.unit.as_deref().map(|unit| outline_unit(unit, &mut outline)) {
+    if let Some(Ok(unit)) = spec
+        .unit
+        .as_deref()
+        .map(|unit| outline_unit(unit, &mut outline))
+    {
         user = unit;
     }
     match user.map(|name| (User::from_name(&name), name)) {
-        Some((Ok(None), name)) => _ = outline.found.fault.get_or_insert(format!("has no user {}", log::printable(&name))),
+        Some((Ok(None), name)) => {
+            _ = outline
+                .found
+                .fault
+                .get_or_insert(format!("has no user {}", log::printable(&name)))
+        }
         Some((Ok(user), _)) => outline.user = user,
         _ => {}
     }
@@ -155,52 +270,96 @@ fn outline(spec: &Spec, own: IpAddr, is_fit: bool) -> Outline {
 
 /// Adds what a unit needs. Returns the name of its user, if the machine must know that.
 fn outline_unit(unit: &str, outline: &mut Outline) -> io::Result<Option<String>> {
-    let found = Properties::of(unit, "Id,User,DynamicUser,ExecStart,RootDirectory,RootImage,Requires,Requisite,BindsTo")?;
-    let required =
-        Vec::from_iter(["Requires", "Requisite", "BindsTo"].into_iter().flat_map(|key| found.get(key).split_whitespace()));
+    let found = Properties::of(
+        unit,
+        "Id,User,DynamicUser,ExecStart,RootDirectory,RootImage,Requires,Requisite,BindsTo",
+    )?;
+    let required = Vec::from_iter(
+        ["Requires", "Requisite", "BindsTo"]
+            .into_iter()
+            .flat_map(|key| found.get(key).split_whitespace()),
+    );
     if !required.is_empty() {
-        let text = systemctl(&[&["show", "--property", "Id,LoadState", "--"], &required[..]].concat())?;
-        if let Some(other) =
-            text.split("\n\n").map(|part| Properties(part.into())).find(|other| other.get("LoadState") != "loaded")
+        let text =
+            systemctl(&[&["show", "--property", "Id,LoadState", "--"], &required[..]].concat())?;
+        if let Some(other) = text
+            .split("\n\n")
+            .map(|part| Properties(part.into()))
+            .find(|other| other.get("LoadState") != "loaded")
         {
-            outline.found.fault.get_or_insert(format!("has no unit {}, which {unit} requires", other.get("Id")));
+            outline.found.fault.get_or_insert(format!(
+                "has no unit {}, which {unit} requires",
+                other.get("Id")
+            ));
         }
     }
     if found.get("RootDirectory").is_empty() && found.get("RootImage").is_empty() {
-        let program = found.get("ExecStart").strip_prefix("{ path=").and_then(|rest| rest.split(" ; ").next());
-        outline.needs.extend(program.map(|path| Need::Program(path.into())));
+        let program = found
+            .get("ExecStart")
+            .strip_prefix("{ path=")
+            .and_then(|rest| rest.split(" ; ").next());
+        outline
+            .needs
+            .extend(program.map(|path| Need::Program(path.into())));
     }
-    outline.needs.extend(asserted_paths(found.get("Id"), &systemctl(&["cat", "--", unit])?).into_iter().map(Need::Path));
+    outline.needs.extend(
+        asserted_paths(found.get("Id"), &systemctl(&["cat", "--", unit])?)
+            .into_iter()
+            .map(Need::Path),
+    );
     let user = found.get("User");
-    Ok((found.get("DynamicUser") != "yes" && user.parse::<u32>().is_err() && !user.is_empty()).then(|| user.into()))
+    Ok(
+        (found.get("DynamicUser") != "yes" && user.parse::<u32>().is_err() && !user.is_empty())
+            .then(|| user.into()),
+    )
 }
 
 /// The paths without which a unit does not start. Those in `/run` appear only with the start.
 fn asserted_paths(unit: &str, text: &str) -> Vec<String> {
-    let instance = unit.trim_end_matches(".service").split_once('@').map_or("", |(_, instance)| instance);
+    let instance = unit
+        .trim_end_matches(".service")
+        .split_once('@')
+        .map_or("", |(_, instance)| instance);
     let mut paths = Vec::new();
-    for (key, value) in text.lines().filter_map(|line| line.split_once('=')).map(|(key, value)| (key.trim(), value.trim())) {
+    for (key, value) in text
+        .lines()
+        .filter_map(|line| line.split_once('='))
+        .map(|(key, value)| (key.trim(), value.trim()))
+    {
         if !["AssertPathExists", "ConditionPathExists"].contains(&key) {
             continue;
         }
-        let path = value.replace("%i", instance).replace("%I", &instance.replace('-', "/"));
+        let path = value
+            .replace("%i", instance)
+            .replace("%I", &instance.replace('-', "/"));
         if value.is_empty() {
             paths.clear();
-        } else if path.starts_with('/') && !path.starts_with("/run/") && !path.contains(['%', '\\']) {
+        } else if path.starts_with('/') && !path.starts_with("/run/") && !path.contains(['%', '\\'])
+        {
             paths.push(path);
         }
     }
     paths
 }
 
-/// Runs a plan to its end, and returns its output. `None` if it takes too long. Nothing of its process group survives.
-async fn launch(plan: &Plan, output: Stdio, limit: Duration) -> Option<io::Result<(ExitStatus, String)>> {
+/// Runs a plan to its end, and returns its output. `None` if it takes too long. Nothing of its
+/// process group survives.
+async fn launch(
+    plan: &Plan,
+    output: Stdio,
+    limit: Duration,
+) -> Option<io::Result<(ExitStatus, String)>> {
     let (mut socket, theirs) = UnixStream::pair().ok()?;
     let theirs = theirs.into_std().ok()?;
     theirs.set_nonblocking(false).ok()?;
     let mut child = {
         let mut command = Command::new(OWN_PROGRAM);
-        command.arg(launch::NAME).env_remove("NOTIFY_SOCKET").stdin(OwnedFd::from(theirs)).stdout(output).stderr(Stdio::null());
+        command
+            .arg(launch::NAME)
+            .env_remove("NOTIFY_SOCKET")
+            .stdin(OwnedFd::from(theirs))
+            .stdout(output)
+            .stderr(Stdio::null());
         command.kill_on_drop(true).spawn().ok()?
     };
     let group = Pid::from_raw(child.id()?.cast_signed());
@@ -208,12 +367,19 @@ async fn launch(plan: &Plan, output: Stdio, limit: Duration) -> Option<io::Resul
         let (mut refusal, mut said) = (String::new(), String::new());
         socket.write_all(&serde_json::to_vec(plan)?).await?;
         socket.shutdown().await?;
-        (&mut socket).take(BYTES_MAX).read_to_string(&mut refusal).await?;
+        (&mut socket)
+            .take(BYTES_MAX)
+            .read_to_string(&mut refusal)
+            .await?;
         if let Some(output) = child.stdout.take() {
             output.take(BYTES_MAX).read_to_string(&mut said).await?;
         }
         let status = child.wait().await?;
-        if refusal.is_empty() { Ok((status, said)) } else { Err(io::Error::other(refusal)) }
+        if refusal.is_empty() {
+            Ok((status, said))
+        } else {
+            Err(io::Error::other(refusal))
+        }
     };
     let ended = timeout(limit, run).await.ok();
     let _ = killpg(group, Signal::SIGKILL);
@@ -229,20 +395,41 @@ mod tests {
     #[test]
     fn the_search_names_the_first_missing_file() {
         let search = |pairs: &str| {
-            let output =
-                std::process::Command::new("/bin/sh").args(["-c", SEARCH, "sh"]).args(pairs.split(' ')).current_dir("/").output();
+            let output = std::process::Command::new("/bin/sh")
+                .args(["-c", SEARCH, "sh"])
+                .args(pairs.split(' '))
+                .current_dir("/")
+                .output();
             String::from_utf8(output.unwrap().stdout).unwrap()
         };
         assert!(search("-x sh -x bin/sh -e /etc").starts_with("owner "));
-        assert_eq!(["-x sh -x cd", "-e /etc -x /etc", "-x sh -x /etc/passwd", "-x sh -e /e*"].map(search), ["lacks 1\n"; 4]);
-        assert_eq!(search("-c cd -c if -c sh -c /bin/sh -c no-such-program"), "lacks 4\n");
-        assert_eq!(["a/b -c | d", "A=1 b", "! a", "$A"].map(first_word), [Some("a/b"), None, None, None]);
+        assert_eq!(
+            [
+                "-x sh -x cd",
+                "-e /etc -x /etc",
+                "-x sh -x /etc/passwd",
+                "-x sh -e /e*"
+            ]
+            .map(search),
+            ["lacks 1\n"; 4]
+        );
+        assert_eq!(
+            search("-c cd -c if -c sh -c /bin/sh -c no-such-program"),
+            "lacks 4\n"
+        );
+        assert_eq!(
+            ["a/b -c | d", "A=1 b", "! a", "$A"].map(first_word),
+            [Some("a/b"), None, None, None]
+        );
     }
 
     #[test]
     fn a_unit_needs_its_asserted_paths() {
         let text = "AssertPathExists=/old\nAssertPathExists=\nAssertPathExists=/etc/pg/%I/conf\nConditionPathExists=!/no\n\
                     # AssertPathExists=/comment\nAssertPathExists=/run/guard\nConditionPathExists=/%h";
-        assert_eq!(asserted_paths("pg@15-main.service", text), ["/etc/pg/15/main/conf"]);
+        assert_eq!(
+            asserted_paths("pg@15-main.service", text),
+            ["/etc/pg/15/main/conf"]
+        );
     }
 }

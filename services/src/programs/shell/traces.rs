@@ -1,5 +1,5 @@
-//! The file in which a supervisor lists all that it has made. With it, any process can end a resource group: after the
-//! supervisor's death, or when the supervisor must not be trusted.
+//! The file in which a supervisor lists all that it has made. With it, any process can end a
+//! resource group: after the supervisor's death, or when the supervisor must not be trusted.
 //!
 //! Invariants:
 //! - The supervisor lists a control group, a unit or an address before it uses it.
@@ -61,7 +61,8 @@ impl Traces {
         self.cgroup.child("programs")
     }
 
-    /// Kills the units, and the processes that have left their groups. Returns whether it has found one of the latter.
+    /// Kills the units, and the processes that have left their groups. Returns whether it has found
+    /// one of the latter.
     pub(super) fn strike_outside(&self) -> bool {
         self.units.iter().for_each(Unit::strike);
         self.descendants.iter().filter(|own| own.kill()).count() > 0
@@ -71,12 +72,18 @@ impl Traces {
     pub(super) fn clear_programs(&self) -> bool {
         self.programs().kill();
         let has_escaped = self.strike_outside();
-        // In another namespace, the same interface is somebody else's. The kernel then lets the addresses expire.
+        // In another namespace, the same interface is somebody else's. The kernel then lets the
+        // addresses expire.
         if self.network == network() {
             addresses::give_up(&self.addresses);
         }
-        let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0 && self.programs().is_empty() && !has_escaped;
-        self.rules.iter().filter(|_| is_clear && self.network == network()).for_each(Rules::remove);
+        let is_clear = self.units.iter().filter(|unit| !unit.clear()).count() == 0
+            && self.programs().is_empty()
+            && !has_escaped;
+        self.rules
+            .iter()
+            .filter(|_| is_clear && self.network == network())
+            .for_each(Rules::remove);
         is_clear
     }
 }
@@ -93,14 +100,18 @@ impl Supervisors {
     }
 
     pub(crate) fn create(&self) -> io::Result<()> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0)
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.0)
     }
 
     fn file(&self, group: &Name, extension: &str) -> PathBuf {
         self.0.join(format!("{group}.{extension}"))
     }
 
-    /// The path of a supervisor's socket. It is short enough for a socket address, and valid while the directory is open.
+    /// The path of a supervisor's socket. It is short enough for a socket address, and valid while
+    /// the directory is open.
     pub(crate) fn socket(&self, group: &Name) -> io::Result<(PathBuf, File)> {
         self.short_path(group, "sock")
     }
@@ -112,17 +123,35 @@ impl Supervisors {
 
     fn short_path(&self, name: &Name, extension: &str) -> io::Result<(PathBuf, File)> {
         let directory = File::open(&self.0)?;
-        Ok((format!("/proc/self/fd/{}/{name}.{extension}", directory.as_raw_fd()).into(), directory))
+        Ok((
+            format!("/proc/self/fd/{}/{name}.{extension}", directory.as_raw_fd()).into(),
+            directory,
+        ))
     }
 
     pub(crate) fn groups(&self) -> Vec<Name> {
         let entries = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.to_owned().try_into().ok()).collect()
+        entries
+            .filter_map(|entry| {
+                entry
+                    .file_name()
+                    .to_str()?
+                    .strip_suffix(".json")?
+                    .to_owned()
+                    .try_into()
+                    .ok()
+            })
+            .collect()
     }
 
     /// The units that the supervisors run.
     pub(crate) fn units(&self) -> Vec<String> {
-        self.groups().iter().filter_map(|group| self.load(group)).flat_map(|traces| traces.units).map(|unit| unit.name).collect()
+        self.groups()
+            .iter()
+            .filter_map(|group| self.load(group))
+            .flat_map(|traces| traces.units)
+            .map(|unit| unit.name)
+            .collect()
     }
 
     /// The services that have a process outside their control group, each with a sentence about it.
@@ -130,30 +159,52 @@ impl Supervisors {
         let mut found = BTreeMap::new();
         for traces in self.groups().iter().filter_map(|group| self.load(group)) {
             // The supervisor of an earlier version knows no descendants.
-            let cgroups = traces.programs().children().filter(|_| traces.descendants.is_empty());
-            let left = cgroups.filter(|cgroup| cgroup.child("main").exists() && cgroup.child("main").is_empty());
-            let names = left.filter_map(|cgroup| Name::try_from(cgroup.name()?.strip_prefix("service-")?.to_owned()).ok());
+            let cgroups = traces
+                .programs()
+                .children()
+                .filter(|_| traces.descendants.is_empty());
+            let left = cgroups
+                .filter(|cgroup| cgroup.child("main").exists() && cgroup.child("main").is_empty());
+            let names = left.filter_map(|cgroup| {
+                Name::try_from(cgroup.name()?.strip_prefix("service-")?.to_owned()).ok()
+            });
             found.extend(names.map(|name| (name, "its program has left its control group".into())));
-            let escape = |own: &Descendants| own.escape(traces.units.iter().find(|unit| unit.cgroup == own.home));
-            found.extend(traces.descendants.iter().filter_map(|own| Some((own.service.clone(), escape(own)?))));
+            let escape = |own: &Descendants| {
+                own.escape(traces.units.iter().find(|unit| unit.cgroup == own.home))
+            };
+            found.extend(
+                traces
+                    .descendants
+                    .iter()
+                    .filter_map(|own| Some((own.service.clone(), escape(own)?))),
+            );
         }
         found
     }
 
-    /// Whether the control group with this path belongs to a supervisor, or to one of its units. `None` stands for any group.
+    /// Whether the control group with this path belongs to a supervisor, or to one of its units.
+    /// `None` stands for any group.
     pub fn fence(&self, cgroup: Option<&str>) -> bool {
         let all = Vec::from_iter(self.groups().iter().filter_map(|group| self.load(group)));
         if all.is_empty() {
             return false;
         }
-        let Some(Ok(cgroup)) = cgroup.map(Cgroup::at) else { return true };
-        all.iter().any(|traces| traces.cgroup.contains(&cgroup) || traces.units.iter().any(|unit| unit.cgroup.contains(&cgroup)))
+        let Some(Ok(cgroup)) = cgroup.map(Cgroup::at) else {
+            return true;
+        };
+        all.iter().any(|traces| {
+            traces.cgroup.contains(&cgroup)
+                || traces
+                    .units
+                    .iter()
+                    .any(|unit| unit.cgroup.contains(&cgroup))
+        })
     }
 
     pub(super) fn save(&self, group: &Name, traces: &Traces) -> io::Result<()> {
         let new = self.file(group, "new");
-        let saved =
-            std::fs::write(&new, serde_json::to_vec(traces)?).and_then(|()| std::fs::rename(&new, self.file(group, "json")));
+        let saved = std::fs::write(&new, serde_json::to_vec(traces)?)
+            .and_then(|()| std::fs::rename(&new, self.file(group, "json")));
         saved.map_err(failed(format!("cannot write to {}", self.0.display())))
     }
 
@@ -165,9 +216,13 @@ impl Supervisors {
 
     /// Kills a supervisor together with its programs. It would otherwise start them again.
     pub(crate) fn strike(&self, group: &Name) {
-        self.load(group).iter().for_each(|traces| traces.cgroup.kill());
+        self.load(group)
+            .iter()
+            .for_each(|traces| traces.cgroup.kill());
         // The supervisor may have listed another unit until then.
-        self.load(group).iter().for_each(|traces| _ = traces.strike_outside());
+        self.load(group)
+            .iter()
+            .for_each(|traces| _ = traces.strike_outside());
     }
 
     /// Like `strike`, and removes all traces. Returns false if a process is still there.
@@ -181,14 +236,23 @@ impl Supervisors {
             }
             traces.cgroup.remove();
         }
-        ["sock", "cell", "new", "json"].into_iter().for_each(|extension| _ = std::fs::remove_file(self.file(group, extension)));
+        ["sock", "cell", "new", "json"]
+            .into_iter()
+            .for_each(|extension| _ = std::fs::remove_file(self.file(group, extension)));
         true
     }
 
-    /// Ends all supervisors and their programs, while no daemon runs. Returns false if a process survives.
+    /// Ends all supervisors and their programs, while no daemon runs. Returns false if a process
+    /// survives.
     pub fn clear_all(&self) -> bool {
         for _ in 0..ROUNDS.1 {
-            if self.groups().iter().filter(|group| !self.clear(group)).count() == 0 {
+            if self
+                .groups()
+                .iter()
+                .filter(|group| !self.clear(group))
+                .count()
+                == 0
+            {
                 let _ = std::fs::remove_dir(&self.0);
                 return true;
             }

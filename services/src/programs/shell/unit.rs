@@ -1,7 +1,8 @@
 //! Runs services as systemd units, and supervisors too.
 //!
-//! Invariant: a unit that must be killed runs none of its commands for a stop. Those could change the files of its successor, such
-//! as a file with a process id. So its control group stays frozen, and whatever systemd starts there is killed too.
+//! Invariant: a unit that must be killed runs none of its commands for a stop. Those could change
+//! the files of its successor, such as a file with a process id. So its control group stays frozen,
+//! and whatever systemd starts there is killed too.
 
 use super::cgroup::Cgroup;
 use crate::programs::fence::{WAIVER, container_fault};
@@ -18,10 +19,14 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 const RUNTIME_UNITS: &str = "/run/systemd/system";
-/// The file with the settings that a supervisor adds to a unit. The unit's guard asserts that it exists.
+/// The file with the settings that a supervisor adds to a unit. The unit's guard asserts that it
+/// exists.
 const DROP_IN: &str = "zz-pulsar.conf";
 /// The file that takes a unit's commands for a stop away, and its text.
-const NO_STOP: (&str, &str) = ("zz-pulsar-kill.conf", "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n");
+const NO_STOP: (&str, &str) = (
+    "zz-pulsar-kill.conf",
+    "[Service]\nRestart=no\nExecStop=\nExecStopPost=\n",
+);
 /// The pause between two kills of a unit that runs without a supervisor, and their number.
 const BLOWS: (Duration, u32) = (Duration::from_millis(50), 40);
 
@@ -30,21 +35,31 @@ pub fn has_systemd() -> bool {
     Path::new(RUNTIME_UNITS).is_dir()
 }
 
-/// The place of [`NO_STOP`] below a root directory, for the unit whose drop-ins have this directory.
+/// The place of [`NO_STOP`] below a root directory, for the unit whose drop-ins have this
+/// directory.
 pub(super) fn no_stop_file(root: &Path, dir: &std::ffi::OsStr) -> PathBuf {
-    root.join(RUNTIME_UNITS.trim_start_matches('/')).join(dir).join(NO_STOP.0)
+    root.join(RUNTIME_UNITS.trim_start_matches('/'))
+        .join(dir)
+        .join(NO_STOP.0)
 }
 
 /// Whether the machine shuts down. systemd then stops the units before their supervisor.
 pub(crate) fn is_shutting_down() -> bool {
-    let output = Command::new("systemctl").arg("is-system-running").stdin(Stdio::null()).output();
+    let output = Command::new("systemctl")
+        .arg("is-system-running")
+        .stdin(Stdio::null())
+        .output();
     output.is_ok_and(|output| output.stdout == b"stopping\n")
 }
 
 /// Runs `systemctl`, and returns its output.
 pub fn systemctl(args: &[&str]) -> io::Result<String> {
     // systemd would log each report that systemctl sends in the daemon's name.
-    let output = Command::new("systemctl").args(args).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output();
+    let output = Command::new("systemctl")
+        .args(args)
+        .env_remove("NOTIFY_SOCKET")
+        .stdin(Stdio::null())
+        .output();
     let output = output.map_err(failed("cannot run systemctl"))?;
     Ok(String::from_utf8_lossy(&printed_by("systemctl", output)?).into_owned())
 }
@@ -72,18 +87,31 @@ impl Properties {
 
     /// The value of a property; empty if the unit lacks it.
     pub fn get(&self, name: &str) -> &str {
-        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+        self.0
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
+            .unwrap_or_default()
     }
 
     /// Says that the unit has no process, and where its server may be.
     pub(super) fn without_process(&self) -> String {
         let (id, stem) = (self.get("Id"), self.get("Id").trim_end_matches(".service"));
-        let pulled = PULLED.iter().flat_map(|name| self.get(name).split(' ')).filter(|unit| unit.ends_with(".service"));
-        let pulled = Vec::from_iter(BTreeSet::from_iter(pulled.filter(|unit| !unit.starts_with("systemd-"))));
-        let has_template =
-            || Properties::of(&format!("{stem}@0.service"), "LoadState").is_ok_and(|one| one.get("LoadState") == "loaded");
+        let pulled = PULLED
+            .iter()
+            .flat_map(|name| self.get(name).split(' '))
+            .filter(|unit| unit.ends_with(".service"));
+        let pulled = Vec::from_iter(BTreeSet::from_iter(
+            pulled.filter(|unit| !unit.starts_with("systemd-")),
+        ));
+        let has_template = || {
+            Properties::of(&format!("{stem}@0.service"), "LoadState")
+                .is_ok_and(|one| one.get("LoadState") == "loaded")
+        };
         let advice = if !pulled.is_empty() {
-            format!(", and only pulls in {}; name the unit that runs the server", pulled.join(", "))
+            format!(
+                ", and only pulls in {}; name the unit that runs the server",
+                pulled.join(", ")
+            )
         } else if has_template() {
             format!("; name the instance that runs the server, as {stem}@NAME")
         } else {
@@ -103,11 +131,19 @@ impl Properties {
 
     pub(super) fn fault(&self) -> Option<UnitFault> {
         let faults = [
-            (matches!(self.get("ActiveState"), "active" | "reloading"), UnitFault::Active),
+            (
+                matches!(self.get("ActiveState"), "active" | "reloading"),
+                UnitFault::Active,
+            ),
             (self.get("LoadState") != "loaded", UnitFault::Missing),
-            (self.get("UnitFileState").starts_with("enabled"), UnitFault::Enabled),
+            (
+                self.get("UnitFileState").starts_with("enabled"),
+                UnitFault::Enabled,
+            ),
         ];
-        faults.into_iter().find_map(|(has, fault)| has.then_some(fault))
+        faults
+            .into_iter()
+            .find_map(|(has, fault)| has.then_some(fault))
     }
 }
 
@@ -117,38 +153,81 @@ pub(crate) fn faults(units: &[&str]) -> io::Result<Vec<(String, Option<UnitFault
         return Ok(Vec::new());
     }
     let text = systemctl(&[&["show", "--property", FAULT_PROPERTIES, "--"], units].concat())?;
-    Ok(text.split("\n\n").map(|part| Properties(part.into())).map(|found| (found.get("Id").into(), found.fault())).collect())
+    Ok(text
+        .split("\n\n")
+        .map(|part| Properties(part.into()))
+        .map(|found| (found.get("Id").into(), found.fault()))
+        .collect())
 }
 
 /// The units that no supervisor could fence, each with the reason.
 pub(crate) fn unfenceable(units: Vec<String>) -> BTreeMap<String, String> {
-    units.into_iter().filter_map(|unit| Unit::look(&unit, Fence::Checked).ok()?.1.unfenceable().map(|why| (unit, why))).collect()
+    units
+        .into_iter()
+        .filter_map(|unit| {
+            Unit::look(&unit, Fence::Checked)
+                .ok()?
+                .1
+                .unfenceable()
+                .map(|why| (unit, why))
+        })
+        .collect()
 }
 
 /// The name of the unit of a mount, as `systemd-escape --path` makes it.
 fn mount_unit(dir: &str) -> String {
     let escape = |(at, byte): (usize, u8)| match byte {
         b'/' => "-".into(),
-        _ if byte.is_ascii_alphanumeric() || b":_".contains(&byte) || byte == b'.' && at > 0 => char::from(byte).to_string(),
+        _ if byte.is_ascii_alphanumeric() || b":_".contains(&byte) || byte == b'.' && at > 0 => {
+            char::from(byte).to_string()
+        }
         _ => format!("\\x{byte:02x}"),
     };
     String::from_iter(dir.trim_matches('/').bytes().enumerate().map(escape)) + ".mount"
 }
 
-/// The command that starts a supervisor as a unit. At a shutdown, systemd then stops the supervisor before the mounts and the
-/// network.
-pub(crate) fn supervisor_command(unit: &str, group: &Name, mounts: &[(String, String)], setup: &str) -> tokio::process::Command {
+/// The command that starts a supervisor as a unit. At a shutdown, systemd then stops the supervisor
+/// before the mounts and the network.
+pub(crate) fn supervisor_command(
+    unit: &str,
+    group: &Name,
+    mounts: &[(String, String)],
+    setup: &str,
+) -> tokio::process::Command {
     let mut command = tokio::process::Command::new("systemd-run");
-    command.args(["--quiet", "--collect", "--unit", unit, "--description", &format!("Pulsar's keeper of {group}")]);
-    let mounts = mounts.iter().map(|(_, dir)| mount_unit(dir)).filter(|unit| unit.len() < 256);
-    let after = ["pulsard.service".into(), "network.target".into()].into_iter().chain(mounts).map(|unit| format!("After={unit}"));
-    let fixed =
-        ["Delegate=yes", "KillMode=mixed", "TimeoutStopSec=300", "OOMScoreAdjust=-900", "RefuseManualStop=yes"].map(String::from);
+    command.args([
+        "--quiet",
+        "--collect",
+        "--unit",
+        unit,
+        "--description",
+        &format!("Pulsar's keeper of {group}"),
+    ]);
+    let mounts = mounts
+        .iter()
+        .map(|(_, dir)| mount_unit(dir))
+        .filter(|unit| unit.len() < 256);
+    let after = ["pulsard.service".into(), "network.target".into()]
+        .into_iter()
+        .chain(mounts)
+        .map(|unit| format!("After={unit}"));
+    let fixed = [
+        "Delegate=yes",
+        "KillMode=mixed",
+        "TimeoutStopSec=300",
+        "OOMScoreAdjust=-900",
+        "RefuseManualStop=yes",
+    ]
+    .map(String::from);
     for property in after.chain(fixed) {
         command.args(["--property", &property]);
     }
     // systemd would take a dollar sign for a variable.
-    command.args([&format!("/proc/{}/exe", std::process::id()), SUPERVISOR, &setup.replace('$', "$$")]);
+    command.args([
+        &format!("/proc/{}/exe", std::process::id()),
+        SUPERVISOR,
+        &setup.replace('$', "$$"),
+    ]);
     command
 }
 
@@ -165,22 +244,35 @@ fn root_group() -> io::Result<&'static str> {
 /// The path of a slice in the hierarchy of control groups: `a-b.slice` lies in `a.slice`.
 fn slice_path(slice: &str) -> String {
     let name = slice.trim_end_matches(".slice").trim_matches('-');
-    let ends = name.match_indices('-').map(|(at, _)| at).chain((!name.is_empty()).then_some(name.len()));
+    let ends = name
+        .match_indices('-')
+        .map(|(at, _)| at)
+        .chain((!name.is_empty()).then_some(name.len()));
     ends.map(|end| format!("/{}.slice", &name[..end])).collect()
 }
 
 /// The settings that Pulsar adds to a unit while it runs it.
-fn drop_in(supervisor: Option<&str>, env: &BTreeMap<String, String>, slack_ns: Option<u32>) -> String {
+fn drop_in(
+    supervisor: Option<&str>,
+    env: &BTreeMap<String, String>,
+    slack_ns: Option<u32>,
+) -> String {
     let escape = |c: char| match c {
         '%' => "%%".into(),
         _ if c.is_ascii() && !c.is_ascii_alphanumeric() => format!("\\x{:02x}", u32::from(c)),
         _ => c.to_string(),
     };
-    let mut text =
-        format!("[Unit]\nStartLimitIntervalSec=0\nAfter={}\n[Service]\nRestart=no\n", supervisor.unwrap_or("network.target"));
+    let mut text = format!(
+        "[Unit]\nStartLimitIntervalSec=0\nAfter={}\n[Service]\nRestart=no\n",
+        supervisor.unwrap_or("network.target")
+    );
     text.extend(slack_ns.map(|slack| format!("TimerSlackNSec={slack}\n")));
     for (key, value) in env {
-        let _ = writeln!(text, "Environment=\"{key}={}\"", String::from_iter(value.chars().map(escape)));
+        let _ = writeln!(
+            text,
+            "Environment=\"{key}={}\"",
+            String::from_iter(value.chars().map(escape))
+        );
     }
     text
 }
@@ -190,7 +282,8 @@ fn drop_in(supervisor: Option<&str>, env: &BTreeMap<String, String>, slack_ns: O
 pub(super) struct Unit {
     pub name: String,
     pub cgroup: Cgroup,
-    /// Whether its server is outside its group, like the kernel's NFS server. Only its own commands can end it.
+    /// Whether its server is outside its group, like the kernel's NFS server. Only its own commands
+    /// can end it.
     pub remains: bool,
     /// Whether the unit has ended when its group is empty, whatever systemd says.
     #[serde(default)]
@@ -199,7 +292,8 @@ pub(super) struct Unit {
 
 pub(super) enum Activity {
     Active,
-    /// An administrator or a package has asked systemd to stop the unit, and perhaps to start it again.
+    /// An administrator or a package has asked systemd to stop the unit, and perhaps to start it
+    /// again.
     Restarting,
     /// With the result in systemd's words.
     Ended(String),
@@ -210,19 +304,45 @@ pub(super) enum Activity {
 impl Unit {
     /// Asks systemd about a unit, which need not exist.
     pub(super) fn look(name: &str, fence: Fence) -> io::Result<(Unit, Properties)> {
-        let names = format!("{FAULT_PROPERTIES},Job,Slice,Type,RemainAfterExit,ExecStart,DropInPaths,{}", PULLED.join(","));
+        let names = format!(
+            "{FAULT_PROPERTIES},Job,Slice,Type,RemainAfterExit,ExecStart,DropInPaths,{}",
+            PULLED.join(",")
+        );
         let found = Properties::of(name, &names)?;
-        let cgroup = Cgroup::at(&format!("{}{}/{}", root_group()?, slice_path(found.get("Slice")), found.get("Id")))?;
-        let remains = fence == Fence::Waived || found.get("Type") == "oneshot" && found.get("RemainAfterExit") == "yes";
-        Ok((Unit { name: found.get("Id").into(), cgroup, remains, is_checked: fence == Fence::Checked }, found))
+        let cgroup = Cgroup::at(&format!(
+            "{}{}/{}",
+            root_group()?,
+            slice_path(found.get("Slice")),
+            found.get("Id")
+        ))?;
+        let remains = fence == Fence::Waived
+            || found.get("Type") == "oneshot" && found.get("RemainAfterExit") == "yes";
+        Ok((
+            Unit {
+                name: found.get("Id").into(),
+                cgroup,
+                remains,
+                is_checked: fence == Fence::Checked,
+            },
+            found,
+        ))
     }
 
     /// Checks that Pulsar may run a unit.
     pub(super) fn find(name: &str, fence: Fence) -> io::Result<Unit> {
         let (unit, found) = Unit::look(name, fence)?;
-        let fault = found.fault().map(|fault| format!("this node {}", fault.describe(name)));
-        let unfenceable = || unit.is_checked.then(|| found.unfenceable()).flatten().map(|why| format!("{why}; {WAIVER}"));
-        fault.or_else(unfenceable).map_or(Ok(unit), |why| Err(io::Error::other(why)))
+        let fault = found
+            .fault()
+            .map(|fault| format!("this node {}", fault.describe(name)));
+        let unfenceable = || {
+            unit.is_checked
+                .then(|| found.unfenceable())
+                .flatten()
+                .map(|why| format!("{why}; {WAIVER}"))
+        };
+        fault
+            .or_else(unfenceable)
+            .map_or(Ok(unit), |why| Err(io::Error::other(why)))
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -234,7 +354,8 @@ impl Unit {
     }
 
     fn remove_file(&self, name: &str) {
-        let _ = std::fs::remove_file(self.file(name)).and_then(|()| std::fs::remove_dir(self.file("")));
+        let _ =
+            std::fs::remove_file(self.file(name)).and_then(|()| std::fs::remove_dir(self.file("")));
     }
 
     /// The file that exists while a supervisor runs the unit.
@@ -250,20 +371,26 @@ impl Unit {
 
     /// This needs the properties `ActiveState` and `Job`.
     pub(super) fn has_no_process(&self, found: &Properties) -> bool {
-        found.get("ActiveState") == "active" && found.get("Job").is_empty() && self.cgroup.is_empty()
+        found.get("ActiveState") == "active"
+            && found.get("Job").is_empty()
+            && self.cgroup.is_empty()
     }
 
     /// Whether the unit runs, starts or stops. This needs the same properties.
     pub(super) fn is_busy(&self, found: &Properties) -> bool {
-        !(matches!(found.get("ActiveState"), "inactive" | "failed") && found.get("Job").is_empty() && self.cgroup.is_empty())
+        !(matches!(found.get("ActiveState"), "inactive" | "failed")
+            && found.get("Job").is_empty()
+            && self.cgroup.is_empty())
     }
 
     /// Whether systemd waits for one of the unit's commands, such as `ExecReload=`.
     pub(super) fn runs_command(&self) -> bool {
-        Properties::of(&self.name, "ControlPID").is_ok_and(|found| !matches!(found.get("ControlPID"), "" | "0"))
+        Properties::of(&self.name, "ControlPID")
+            .is_ok_and(|found| !matches!(found.get("ControlPID"), "" | "0"))
     }
 
-    /// Gives the unit its commands for a stop back, after a kill that has ended late. Returns whether systemd must reload.
+    /// Gives the unit its commands for a stop back, after a kill that has ended late. Returns
+    /// whether systemd must reload.
     pub(super) fn restore_stop(&self) -> bool {
         let is_late = self.file(NO_STOP.0).exists() && self.has_ended();
         if is_late {
@@ -275,9 +402,13 @@ impl Unit {
     /// Says why a start has failed that systemd calls good.
     pub(super) fn empty_start(&self) -> Option<String> {
         let why = || {
-            Unit::look(&self.name, Fence::Checked).map_or_else(|error| error.to_string(), |(_, found)| found.without_process())
+            Unit::look(&self.name, Fence::Checked).map_or_else(
+                |error| error.to_string(),
+                |(_, found)| found.without_process(),
+            )
         };
-        (self.is_checked && matches!(self.activity(), Ok(Activity::Empty))).then(|| format!("{}; {WAIVER}", why()))
+        (self.is_checked && matches!(self.activity(), Ok(Activity::Empty)))
+            .then(|| format!("{}; {WAIVER}", why()))
     }
 
     /// Adds Pulsar's settings. `supervisor` is the supervisor's own unit.
@@ -289,7 +420,11 @@ impl Unit {
     ) -> io::Result<()> {
         self.remove_file(NO_STOP.0);
         // Only a stop could end a unit that remains, and that would run its commands after a kill.
-        let ends = if self.is_checked { "RemainAfterExit=no\n" } else { "" };
+        let ends = if self.is_checked {
+            "RemainAfterExit=no\n"
+        } else {
+            ""
+        };
         self.write_file(DROP_IN, &(drop_in(supervisor, env, slack_ns) + ends))?;
         // systemd forgets a unit that nothing uses, and then needs no reload.
         let loaded = Properties::of(&self.name, "NeedDaemonReload,DropInPaths")?;
@@ -310,7 +445,14 @@ impl Unit {
     pub(super) fn journal_command(&self) -> tokio::process::Command {
         let mut command = tokio::process::Command::new("journalctl");
         let since = format!("--since=@{}", cluster::shell::clock::unix_seconds());
-        command.args(["--quiet", "--follow", "--no-tail", "--output=cat", &since, &format!("--unit={}", self.name)]);
+        command.args([
+            "--quiet",
+            "--follow",
+            "--no-tail",
+            "--output=cat",
+            &since,
+            &format!("--unit={}", self.name),
+        ]);
         command
     }
 
@@ -321,7 +463,9 @@ impl Unit {
         Ok(match found.get("ActiveState") {
             _ if was_empty && self.has_no_process(&found) => Activity::Empty,
             "active" | "reloading" | "refreshing" => Activity::Active,
-            _ if found.get("Result") == "success" && !found.get("Job").is_empty() => Activity::Restarting,
+            _ if found.get("Result") == "success" && !found.get("Job").is_empty() => {
+                Activity::Restarting
+            }
             _ if found.get("Result") == "success" && self.is_checked => Activity::Empty,
             _ => Activity::Ended(found.get("Result").into()),
         })
@@ -339,7 +483,9 @@ impl Unit {
     }
 
     fn has_ended(&self) -> bool {
-        self.cgroup.is_empty() && Properties::of(&self.name, "ActiveState,Job").is_ok_and(|found| !self.is_busy(&found))
+        self.cgroup.is_empty()
+            && Properties::of(&self.name, "ActiveState,Job")
+                .is_ok_and(|found| !self.is_busy(&found))
     }
 
     fn tidy(&self) {
@@ -358,10 +504,14 @@ impl Unit {
         has_ended
     }
 
-    /// Whether only a stop can end the unit now: a start still waits, or systemd keeps it active without processes.
+    /// Whether only a stop can end the unit now: a start still waits, or systemd keeps it active
+    /// without processes.
     fn outlives_kills(&self) -> bool {
-        let lingers = |found: Properties| found.get("ActiveState") == "inactive" || found.get("SubState") == "exited";
-        self.cgroup.is_empty() && Properties::of(&self.name, "ActiveState,SubState").is_ok_and(lingers)
+        let lingers = |found: Properties| {
+            found.get("ActiveState") == "inactive" || found.get("SubState") == "exited"
+        };
+        self.cgroup.is_empty()
+            && Properties::of(&self.name, "ActiveState,SubState").is_ok_and(lingers)
     }
 
     /// Takes one step towards the unit's end by force. Returns whether it has ended.
@@ -370,7 +520,8 @@ impl Unit {
         if self.finish() {
             return true;
         }
-        // A stop thaws the group. A reload is no way around that: it waits for the mounts, which may wait for the next daemon.
+        // A stop thaws the group. A reload is no way around that: it waits for the mounts, which
+        // may wait for the next daemon.
         if self.remains || self.outlives_kills() {
             let _ = self.cgroup.freeze(false);
             self.stop();
@@ -381,7 +532,8 @@ impl Unit {
     /// Ends a unit that no supervisor runs. This blocks.
     pub(super) fn kill_stray(&self) {
         let _ = self.cgroup.freeze(true);
-        let may_stop = self.write_file(NO_STOP.0, NO_STOP.1).is_ok() && systemctl(&["daemon-reload"]).is_ok();
+        let may_stop =
+            self.write_file(NO_STOP.0, NO_STOP.1).is_ok() && systemctl(&["daemon-reload"]).is_ok();
         // This node's supervisor may start the unit as soon as it has ended.
         for _ in (0..BLOWS.1).take_while(|_| !self.supervisors_file().exists()) {
             self.strike();
@@ -405,13 +557,26 @@ mod tests {
 
     #[test]
     fn names_follow_the_rules_of_systemd() {
-        assert_eq!(mount_unit("/mnt/my-data.1/a b"), "mnt-my\\x2ddata.1-a\\x20b.mount");
-        assert_eq!(["-.slice", "system-pg.slice"].map(slice_path), ["", "/system.slice/system-pg.slice"]);
+        assert_eq!(
+            mount_unit("/mnt/my-data.1/a b"),
+            "mnt-my\\x2ddata.1-a\\x20b.mount"
+        );
+        assert_eq!(
+            ["-.slice", "system-pg.slice"].map(slice_path),
+            ["", "/system.slice/system-pg.slice"]
+        );
     }
 
     #[test]
     fn variables_stay_text_in_a_unit() {
-        let text = drop_in(None, &[("A".into(), "1\"\nExecStart=%h\\".into())].into(), None);
-        assert_eq!(text.lines().last(), Some(r#"Environment="A=1\x22\x0aExecStart\x3d%%h\x5c""#));
+        let text = drop_in(
+            None,
+            &[("A".into(), "1\"\nExecStart=%h\\".into())].into(),
+            None,
+        );
+        assert_eq!(
+            text.lines().last(),
+            Some(r#"Environment="A=1\x22\x0aExecStart\x3d%%h\x5c""#)
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Finds the processes that work in the directories of a service.
 //!
-//! Invariant: this reads only `/proc`. The daemon must not touch a mount, because it would wait for itself.
+//! Invariant: this reads only `/proc`. The daemon must not touch a mount, because it would wait for
+//! itself.
 
 use super::traces::Supervisors;
 use super::unit::Unit;
@@ -21,9 +22,13 @@ impl Dirs {
 
     fn on(mounts: &[Mounted], paths: &[PathBuf]) -> Dirs {
         let locate = |path: &PathBuf| {
-            let around = mounts.iter().filter_map(|mount| Some((mount, path.strip_prefix(&mount.dir).ok()?)));
+            let around = mounts
+                .iter()
+                .filter_map(|mount| Some((mount, path.strip_prefix(&mount.dir).ok()?)));
             let (mount, rest) = around.max_by_key(|(mount, _)| mount.dir.as_os_str().len())?;
-            mount.is_pulsar().then(|| (mount.device, mount.root.join(rest)))
+            mount
+                .is_pulsar()
+                .then(|| (mount.device, mount.root.join(rest)))
         };
         Dirs(paths.iter().filter_map(locate).collect())
     }
@@ -35,40 +40,75 @@ impl Dirs {
             Err(_) => mount.root.starts_with(dir).then(|| mount.dir.clone()),
         };
         let all = self.0.iter().flat_map(|(device, dir)| {
-            mounts.iter().filter(move |mount| mount.device == *device).filter_map(move |mount| through(mount, dir))
+            mounts
+                .iter()
+                .filter(move |mount| mount.device == *device)
+                .filter_map(move |mount| through(mount, dir))
         });
         all.collect()
     }
 
-    /// Whether a process has a file in them open for writing. Its working directory counts only if it `is_server`.
+    /// Whether a process has a file in them open for writing. Its working directory counts only if
+    /// it `is_server`.
     pub(super) fn are_used_by(&self, pid: u32, is_server: bool) -> bool {
-        let (paths, root) = (self.paths(&mounts::of(pid).unwrap_or_default()), procfs::link(pid, "root").unwrap_or_default());
+        let (paths, root) = (
+            self.paths(&mounts::of(pid).unwrap_or_default()),
+            procfs::link(pid, "root").unwrap_or_default(),
+        );
         let is_inside = |target: PathBuf| {
-            target.strip_prefix(&root).is_ok_and(|rest| paths.iter().any(|path| Path::new("/").join(rest).starts_with(path)))
+            target.strip_prefix(&root).is_ok_and(|rest| {
+                paths
+                    .iter()
+                    .any(|path| Path::new("/").join(rest).starts_with(path))
+            })
         };
         // The link of a descriptor has the mode with which it was opened.
         let is_written = |file: std::fs::DirEntry| {
-            file.metadata().is_ok_and(|link| link.permissions().mode() & 0o200 != 0)
+            file.metadata()
+                .is_ok_and(|link| link.permissions().mode() & 0o200 != 0)
                 && file.path().read_link().is_ok_and(is_inside)
         };
         !paths.is_empty()
             && (is_server && procfs::link(pid, "cwd").is_some_and(is_inside)
-                || std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().any(is_written))
+                || std::fs::read_dir(format!("/proc/{pid}/fd"))
+                    .into_iter()
+                    .flatten()
+                    .flatten()
+                    .any(is_written))
     }
 }
 
-/// Names a process that may be a server in these directories, although no supervisor fences it. A unit that runs is the server
-/// itself. This blocks.
-pub(crate) fn outsider(supervisors: &Supervisors, unit: Option<&str>, paths: &[PathBuf]) -> Option<String> {
-    if unit.is_some_and(|name| Unit::look(name, Fence::Checked).is_ok_and(|(unit, _)| !unit.cgroup.is_empty())) {
+/// Names a process that may be a server in these directories, although no supervisor fences it. A
+/// unit that runs is the server itself. This blocks.
+pub(crate) fn outsider(
+    supervisors: &Supervisors,
+    unit: Option<&str>,
+    paths: &[PathBuf],
+) -> Option<String> {
+    if unit.is_some_and(|name| {
+        Unit::look(name, Fence::Checked).is_ok_and(|(unit, _)| !unit.cgroup.is_empty())
+    }) {
         return None;
     }
     let dirs = Dirs::at(paths);
     // The administrator's shell may stand in the directory. A server has left its parent.
-    let is_writer = |pid: &u32| dirs.are_used_by(*pid, procfs::Stat::of(*pid).is_some_and(|stat| stat.parent == 1));
-    let is_outside = |pid: &u32| procfs::control_group(*pid).is_some_and(|cgroup| !supervisors.fence(Some(&cgroup)));
-    let pid = procfs::processes()?.into_iter().filter(is_writer).find(is_outside)?;
-    Some(format!("process {pid} ({:?})", String::from_utf8_lossy(&procfs::name(pid)?)))
+    let is_writer = |pid: &u32| {
+        dirs.are_used_by(
+            *pid,
+            procfs::Stat::of(*pid).is_some_and(|stat| stat.parent == 1),
+        )
+    };
+    let is_outside = |pid: &u32| {
+        procfs::control_group(*pid).is_some_and(|cgroup| !supervisors.fence(Some(&cgroup)))
+    };
+    let pid = procfs::processes()?
+        .into_iter()
+        .filter(is_writer)
+        .find(is_outside)?;
+    Some(format!(
+        "process {pid} ({:?})",
+        String::from_utf8_lossy(&procfs::name(pid)?)
+    ))
 }
 
 #[cfg(test)]

@@ -23,7 +23,11 @@ fn name(text: &str) -> Name {
 
 impl Bench {
     fn new(names: &[&str], check: Option<&str>) -> Bench {
-        let spec = Spec { command: vec!["true".into()], check: check.map(Into::into), ..Spec::default() };
+        let spec = Spec {
+            command: vec!["true".into()],
+            check: check.map(Into::into),
+            ..Spec::default()
+        };
         let member = |text: &&str| Member {
             name: name(text),
             edition: Edition(1),
@@ -54,15 +58,30 @@ impl Bench {
     fn step(&mut self, input: Input) {
         for action in self.supervisor.step(self.now, input) {
             let (word, answer) = match action {
-                Action::Start(member) => (format!("+{}", member.name), Some(Input::Started(member.name))),
+                Action::Start(member) => (
+                    format!("+{}", member.name),
+                    Some(Input::Started(member.name)),
+                ),
                 Action::Resume(name, _) => (format!("={name}"), Some(Input::Started(name))),
-                Action::Readdress(name, _) => (format!("@{name}"), self.obeys.then_some(Input::Readdressed(name, Ok(())))),
-                Action::Reload(name, edition, ..) => (format!("~{name}"), Some(Input::Reloaded(name, edition, Ok(())))),
-                Action::Stop(name, _) => (format!("-{name}"), self.obeys.then_some(Input::Gone(name))),
-                Action::Kill(name) => (format!("!{name}"), self.obeys.then_some(Input::Gone(name))),
-                Action::Check(name, ..) => {
-                    (String::new(), Some(Input::Checked(name, self.is_healthy.then_some(()).ok_or("no".into()))))
+                Action::Readdress(name, _) => (
+                    format!("@{name}"),
+                    self.obeys.then_some(Input::Readdressed(name, Ok(()))),
+                ),
+                Action::Reload(name, edition, ..) => (
+                    format!("~{name}"),
+                    Some(Input::Reloaded(name, edition, Ok(()))),
+                ),
+                Action::Stop(name, _) => {
+                    (format!("-{name}"), self.obeys.then_some(Input::Gone(name)))
                 }
+                Action::Kill(name) => (format!("!{name}"), self.obeys.then_some(Input::Gone(name))),
+                Action::Check(name, ..) => (
+                    String::new(),
+                    Some(Input::Checked(
+                        name,
+                        self.is_healthy.then_some(()).ok_or("no".into()),
+                    )),
+                ),
                 Action::Note(..) => (String::new(), None),
                 other => (format!("{other:?}"), None),
             };
@@ -75,17 +94,27 @@ impl Bench {
     fn pass(&mut self, seconds: u32) -> String {
         for _ in 0..seconds * 10 {
             self.now = self.now + STEP;
-            let service_lease = ServiceLease { until: self.now + 30 * STEP, is_calm: self.is_calm, ..ServiceLease::default() };
+            let service_lease = ServiceLease {
+                until: self.now + 30 * STEP,
+                is_calm: self.is_calm,
+                ..ServiceLease::default()
+            };
             self.step(Input::Directive(Directive {
                 service_lease,
-                orders: Some(Orders { members: self.members.clone(), ..self.rules.clone() }),
+                orders: Some(Orders {
+                    members: self.members.clone(),
+                    ..self.rules.clone()
+                }),
             }));
         }
         std::mem::take(&mut self.done).join(" ")
     }
 
     fn exit(&mut self, text: &str) {
-        self.step(Input::Exited(name(text), Reason::Other("has exited".into())));
+        self.step(Input::Exited(
+            name(text),
+            Reason::Other("has exited".into()),
+        ));
     }
 }
 
@@ -126,7 +155,11 @@ fn only_three_calm_misses_are_a_failure() {
     assert_eq!(bench.pass(100), "");
     bench.is_calm = true;
     assert_eq!(bench.pass(2), "-a +a");
-    assert_eq!((bench.pass(58), bench.pass(2)), (String::new(), "-a".into()), "a start has its own time");
+    assert_eq!(
+        (bench.pass(58), bench.pass(2)),
+        (String::new(), "-a".into()),
+        "a start has its own time"
+    );
 }
 
 #[test]
@@ -157,11 +190,22 @@ fn a_shutdown_without_a_majority_ends() {
 fn programs_restart_when_their_mount_vanishes() {
     let mut bench = Bench::new(&["a"], None);
     let mut with_mounts = |all: &[&str]| {
-        let (here, all) = (all.last().copied().unwrap_or("/b").into(), all.iter().map(|dir| (*dir).into()).collect());
-        bench.members[0].mount = Some(Mount { here, expected: "/a".into(), all, is_trusted: true });
+        let (here, all) = (
+            all.last().copied().unwrap_or("/b").into(),
+            all.iter().map(|dir| (*dir).into()).collect(),
+        );
+        bench.members[0].mount = Some(Mount {
+            here,
+            expected: "/a".into(),
+            all,
+            is_trusted: true,
+        });
         bench.pass(2)
     };
-    assert_eq!([&["/a"][..], &["/a", "/b"], &[], &["/b"]].map(&mut with_mounts), ["Thaw +a", "", "", "-a +a"]);
+    assert_eq!(
+        [&["/a"][..], &["/a", "/b"], &[], &["/b"]].map(&mut with_mounts),
+        ["Thaw +a", "", "", "-a +a"]
+    );
 }
 
 #[test]
@@ -170,14 +214,20 @@ fn a_bare_address_moves_at_once() {
     bench.members[0].spec.command.clear();
     bench.pass(1);
     bench.is_healthy = false;
-    assert_eq!((bench.pass(6), bench.supervisor.is_finished()), ("-a".into(), true));
+    assert_eq!(
+        (bench.pass(6), bench.supervisor.is_finished()),
+        ("-a".into(), true)
+    );
 }
 
 #[test]
 fn a_check_across_a_recovery_is_void() {
     let mut bench = Bench::new(&["a"], Some("true"));
     bench.pass(1);
-    bench.supervisor.runs[0].check = Check::Running { counts: true, since: Calm::ZERO };
+    bench.supervisor.runs[0].check = Check::Running {
+        counts: true,
+        since: Calm::ZERO,
+    };
     for is_calm in [false, true] {
         bench.is_calm = is_calm;
         bench.pass(1);
@@ -204,7 +254,10 @@ fn an_unkillable_program_counts_as_stuck() {
     bench.pass(2);
     (bench.obeys, bench.members) = (false, Vec::new());
     assert_eq!((bench.pass(30), bench.pass(11)), ("-a".into(), "!a".into()));
-    assert_eq!(bench.supervisor.report().progress.members[&name("a")].state, ServiceState::Stuck);
+    assert_eq!(
+        bench.supervisor.report().progress.members[&name("a")].state,
+        ServiceState::Stuck
+    );
 }
 
 #[test]
@@ -218,9 +271,17 @@ fn a_failing_follower_restarts_only_itself() {
     }
     bench.exit("b");
     bench.exit("a");
-    assert_eq!(bench.pass(3), "!b !a +a +b", "the leader has failed only once, and waits for no pause");
+    assert_eq!(
+        bench.pass(3),
+        "!b !a +a +b",
+        "the leader has failed only once, and waits for no pause"
+    );
     bench.step(Input::Unreachable(name("b"), Reason::None));
-    assert_eq!((bench.pass(1), bench.supervisor.is_finished()), ("-b -a".into(), true), "the node is at fault");
+    assert_eq!(
+        (bench.pass(1), bench.supervisor.is_finished()),
+        ("-b -a".into(), true),
+        "the node is at fault"
+    );
 }
 
 #[test]
@@ -233,7 +294,10 @@ fn a_stall_counts_against_no_service() {
     bench.pass(1);
     bench.is_healthy = false;
     assert_eq!(bench.pass(100), "");
-    assert_eq!(bench.supervisor.condition(&name("a")).reason, Reason::HeldUp);
+    assert_eq!(
+        bench.supervisor.condition(&name("a")).reason,
+        Reason::HeldUp
+    );
     bench.members[0].spec.dir = None;
     assert_eq!(bench.pass(8), "-a +a", "this check has waited for no file");
 }
@@ -242,8 +306,17 @@ fn a_stall_counts_against_no_service() {
 fn each_late_start_doubles_the_time() {
     let mut bench = Bench::new(&["a"], Some("true"));
     (bench.is_healthy, bench.rules.late) = (false, [(name("a"), 3)].into());
-    assert_eq!([bench.pass(479), bench.pass(2), bench.pass(958)], ["Thaw +a", "-a +a", ""]);
-    assert_eq!((bench.pass(2), bench.supervisor.report().progress.failures.late[&name("a")]), ("-a".into(), 2));
+    assert_eq!(
+        [bench.pass(479), bench.pass(2), bench.pass(958)],
+        ["Thaw +a", "-a +a", ""]
+    );
+    assert_eq!(
+        (
+            bench.pass(2),
+            bench.supervisor.report().progress.failures.late[&name("a")]
+        ),
+        ("-a".into(), 2)
+    );
 }
 
 #[test]
@@ -253,38 +326,68 @@ fn maintenance_neither_checks_nor_restarts() {
     bench.pass(2);
     let maintain = |bench: &mut Bench, is_maintained: bool| {
         bench.is_healthy = !is_maintained;
-        bench.members.iter_mut().for_each(|member| member.is_maintained = is_maintained);
+        bench
+            .members
+            .iter_mut()
+            .for_each(|member| member.is_maintained = is_maintained);
         bench.pass(100)
     };
     assert_eq!(maintain(&mut bench, true), "");
     ["a", "b"].into_iter().for_each(|name| bench.exit(name));
-    assert_eq!((bench.pass(100), bench.supervisor.report().progress.failures.count), (String::new(), 0));
-    assert_eq!(maintain(&mut bench, false), "=a -b +b", "the unit may run again, by hand");
-    assert_eq!([true, false].map(|is_maintained| maintain(&mut bench, is_maintained)), ["", ""]);
+    assert_eq!(
+        (
+            bench.pass(100),
+            bench.supervisor.report().progress.failures.count
+        ),
+        (String::new(), 0)
+    );
+    assert_eq!(
+        maintain(&mut bench, false),
+        "=a -b +b",
+        "the unit may run again, by hand"
+    );
+    assert_eq!(
+        [true, false].map(|is_maintained| maintain(&mut bench, is_maintained)),
+        ["", ""]
+    );
 }
 
 #[test]
 fn checks_and_reloads_follow_the_orders() {
     let mut bench = Bench::new(&["a"], Some("true"));
     bench.members[0].reload = Edition(1);
-    (bench.members[0].spec.care.check_every, bench.members[0].spec.care.check_misses) = (Some(100 * STEP), Some(5));
+    (
+        bench.members[0].spec.care.check_every,
+        bench.members[0].spec.care.check_misses,
+    ) = (Some(100 * STEP), Some(5));
     assert_eq!(bench.pass(1), "Thaw +a");
     (bench.is_healthy, bench.members[0].reload) = (false, Edition(2));
     assert_eq!([bench.pass(48), bench.pass(2)], ["~a", "-a +a"]);
-    assert_eq!(bench.supervisor.report().progress.reloads[&name("a")], (Edition(2), Ok(())));
+    assert_eq!(
+        bench.supervisor.report().progress.reloads[&name("a")],
+        (Edition(2), Ok(()))
+    );
 }
 
 #[test]
 fn a_maintenance_ends_in_order() {
     let mut bench = Bench::new(&["a", "b", "c"], Some("true"));
     for member in &mut bench.members {
-        (member.spec.unit, member.is_maintained) = ((member.name != name("c")).then(|| "unit".into()), true);
+        (member.spec.unit, member.is_maintained) =
+            ((member.name != name("c")).then(|| "unit".into()), true);
     }
     assert_eq!(bench.pass(2), "Thaw +a +b +c");
-    bench.members.iter_mut().for_each(|member| member.is_maintained = false);
-    (bench.members[0].permission, bench.is_healthy) = (RunPermission::Wait(Reason::WaitsFor("x".into())), false);
+    bench
+        .members
+        .iter_mut()
+        .for_each(|member| member.is_maintained = false);
+    (bench.members[0].permission, bench.is_healthy) =
+        (RunPermission::Wait(Reason::WaitsFor("x".into())), false);
     assert_eq!(bench.pass(100), "");
-    assert_eq!(bench.supervisor.condition(&name("a")).reason, Reason::WaitsFor("x".into()));
+    assert_eq!(
+        bench.supervisor.condition(&name("a")).reason,
+        Reason::WaitsFor("x".into())
+    );
     (bench.members[0].permission, bench.is_calm) = (RunPermission::Open, false);
     assert_eq!(bench.pass(5), "");
     bench.is_calm = true;
@@ -301,8 +404,18 @@ fn new_addresses_restart_nothing() {
     bench.members[0].spec.ip.clone_from(&one);
     assert_eq!(bench.pass(2), "@a");
     (bench.obeys, bench.members[0].spec.ip) = (false, two);
-    assert_eq!((bench.pass(2), &bench.supervisor.report().progress.addresses[&name("a")]), ("@a".into(), &one));
+    assert_eq!(
+        (
+            bench.pass(2),
+            &bench.supervisor.report().progress.addresses[&name("a")]
+        ),
+        ("@a".into(), &one)
+    );
     bench.obeys = true;
     bench.step(Input::Readdressed(name("a"), Err(Reason::None)));
-    assert_eq!((bench.pass(2), bench.supervisor.is_finished()), ("-a".into(), true), "only another node can help");
+    assert_eq!(
+        (bench.pass(2), bench.supervisor.is_finished()),
+        ("-a".into(), true),
+        "only another node can help"
+    );
 }

@@ -1,6 +1,8 @@
-//! Keeps the last free blocks of each region for removals. Under a snapshot, a removal must copy the old directory first.
+//! Keeps the last free blocks of each region for removals. Under a snapshot, a removal must copy
+//! the old directory first.
 //!
-//! Only one node allocates in a region, so this *floor* needs no message, and holds however many nodes write.
+//! Only one node allocates in a region, so this *floor* needs no message, and holds however many
+//! nodes write.
 //!
 //! Invariant: while the floor is on, no ordinary allocation takes a region below it.
 
@@ -17,14 +19,19 @@ pub fn floor_of(blocks: u64) -> u64 {
     blocks / SHARE
 }
 
-/// Whether a file system has a floor. Without snapshots, removals need no block. A hidden snapshot ends soon.
+/// Whether a file system has a floor. Without snapshots, removals need no block. A hidden snapshot
+/// ends soon.
 pub fn has_floor(snapshots: &Snapshots) -> bool {
     snapshots.shown().next().is_some()
 }
 
 /// The floor of a region, in a mirror of this size.
 pub(super) fn floor_in(blocks: u64, region: u32) -> u32 {
-    floor_of(blocks.saturating_sub(u64::from(region) * u64::from(REGION_BLOCKS)).min(REGION_BLOCKS.into())) as u32
+    floor_of(
+        blocks
+            .saturating_sub(u64::from(region) * u64::from(REGION_BLOCKS))
+            .min(REGION_BLOCKS.into()),
+    ) as u32
 }
 
 impl Allocator {
@@ -56,6 +63,8 @@ impl Allocator {
 
     /// The number of blocks that a region can give.
     pub(super) fn spare(&self, region: &Region) -> u32 {
-        region.free.saturating_sub(if self.has_floor { region.floor } else { 0 })
+        region
+            .free
+            .saturating_sub(if self.has_floor { region.floor } else { 0 })
     }
 }

@@ -1,4 +1,5 @@
-//! The states of the blocks that are allocated and not durable yet. Neighbours share an entry, because a stream has many.
+//! The states of the blocks that are allocated and not durable yet. Neighbours share an entry,
+//! because a stream has many.
 
 use cluster::BlockNo;
 use std::collections::BTreeMap;
@@ -31,7 +32,10 @@ pub(super) struct PendingBlocks {
 }
 
 fn place(block: BlockNo) -> (BlockNo, usize) {
-    (BlockNo::new(block.mirror, block.index - block.index % NEIGHBOURS), (block.index % NEIGHBOURS) as usize)
+    (
+        BlockNo::new(block.mirror, block.index - block.index % NEIGHBOURS),
+        (block.index % NEIGHBOURS) as usize,
+    )
 }
 
 impl PendingBlocks {
@@ -51,7 +55,10 @@ impl PendingBlocks {
 
     pub(super) fn insert(&mut self, block: BlockNo, state: Pending) {
         let (first, n) = place(block);
-        let entry = self.entries.entry(first).or_insert_with(|| Neighbours { count: 0, states: [None; NEIGHBOURS as usize] });
+        let entry = self.entries.entry(first).or_insert_with(|| Neighbours {
+            count: 0,
+            states: [None; NEIGHBOURS as usize],
+        });
         if entry.states[n].replace(state).is_none() {
             entry.count += 1;
             self.len += 1;
@@ -60,7 +67,9 @@ impl PendingBlocks {
 
     pub(super) fn remove(&mut self, block: BlockNo) -> Option<Pending> {
         let (first, n) = place(block);
-        let Entry::Occupied(mut entry) = self.entries.entry(first) else { return None };
+        let Entry::Occupied(mut entry) = self.entries.entry(first) else {
+            return None;
+        };
         let state = entry.get_mut().states[n].take()?;
         entry.get_mut().count -= 1;
         self.len -= 1;
@@ -71,10 +80,18 @@ impl PendingBlocks {
     }
 
     /// The pending ones among some blocks, in order.
-    pub(super) fn range(&self, blocks: RangeInclusive<BlockNo>) -> impl Iterator<Item = (BlockNo, Pending)> {
-        let all = self.entries.range(place(*blocks.start()).0..=*blocks.end()).flat_map(|(first, entry)| {
-            entry.states.iter().zip(0..).filter_map(|(state, n)| Some((BlockNo::new(first.mirror, first.index + n), (*state)?)))
-        });
+    pub(super) fn range(
+        &self,
+        blocks: RangeInclusive<BlockNo>,
+    ) -> impl Iterator<Item = (BlockNo, Pending)> {
+        let all = self
+            .entries
+            .range(place(*blocks.start()).0..=*blocks.end())
+            .flat_map(|(first, entry)| {
+                entry.states.iter().zip(0..).filter_map(|(state, n)| {
+                    Some((BlockNo::new(first.mirror, first.index + n), (*state)?))
+                })
+            });
         all.filter(move |(block, _)| blocks.contains(block))
     }
 

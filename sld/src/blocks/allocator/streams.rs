@@ -1,18 +1,23 @@
-//! Lets a large file alternate between mirrors with different peers, so that it uses the links to all of them.
+//! Lets a large file alternate between mirrors with different peers, so that it uses the links to
+//! all of them.
 //!
-//! A *stream* is a file that keeps growing. After each [`STRIDE`] it continues in the home whose peers have got the least data from
-//! this node. So two streams that already use different peers stay where they are.
+//! A *stream* is a file that keeps growing. After each [`STRIDE`] it continues in the home whose
+//! peers have got the least data from this node. So two streams that already use different peers
+//! stay where they are.
 //!
-//! Invariant: a stream that returns to a mirror continues where it has left it. So each disk has the file in order.
+//! Invariant: a stream that returns to a mirror continues where it has left it. So each disk has
+//! the file in order.
 //!
-//! Excludes: the blocks that stay free behind a file's end (`Growing`), and requests for regions (`shell::placing`).
+//! Excludes: the blocks that stay free behind a file's end (`Growing`), and requests for regions
+//! (`shell::placing`).
 
 use super::{Allocator, GROWING_MAX, LARGE, RUN_MIN, Region, RegionId, join, split};
 use crate::api::{Extent, RUN_MAX, Use};
 use cluster::{BlockNo, MirrorId, NodeId, VecMap, VecSet};
 use std::collections::VecDeque;
 
-/// The number of blocks after which a stream may change its mirror: 4 MiB. A lone stream changes it every second time.
+/// The number of blocks after which a stream may change its mirror: 4 MiB. A lone stream changes it
+/// every second time.
 pub const STRIDE: u32 = 1024;
 /// A peer that has got nothing for a while catches up by at most this many blocks.
 const LAG_MAX: u64 = 2 * STRIDE as u64;
@@ -44,7 +49,11 @@ pub(super) struct Streams {
 
 impl Streams {
     fn sent_to(&self, peer: NodeId) -> u64 {
-        let floor = self.sent.values().max().map_or(0, |most| most.saturating_sub(LAG_MAX));
+        let floor = self
+            .sent
+            .values()
+            .max()
+            .map_or(0, |most| most.saturating_sub(LAG_MAX));
         self.sent.get(&peer).map_or(floor, |sent| floor.max(*sent))
     }
 
@@ -54,10 +63,13 @@ impl Streams {
 
     fn extend(&mut self, mut stream: Stream, extent: Extent) {
         let peers = self.homes.get(&extent.start.mirror).into_iter().flatten();
-        let sent = Vec::from_iter(peers.map(|peer| (*peer, self.sent_to(*peer) + u64::from(extent.len))));
+        let sent =
+            Vec::from_iter(peers.map(|peer| (*peer, self.sent_to(*peer) + u64::from(extent.len))));
         self.sent.extend(sent);
         if stream.len > 0 && stream.end.mirror != extent.start.mirror {
-            stream.left.retain(|mirror, _| self.homes.contains_key(mirror));
+            stream
+                .left
+                .retain(|mirror, _| self.homes.contains_key(mirror));
             stream.left.insert(stream.end.mirror, stream.end);
         }
         self.all.push_back(Stream {
@@ -73,7 +85,10 @@ impl Streams {
 
     /// Forgets the streams, and keeps the homes.
     pub(super) fn reset(self) -> Streams {
-        Streams { homes: self.homes, ..Streams::default() }
+        Streams {
+            homes: self.homes,
+            ..Streams::default()
+        }
     }
 }
 
@@ -84,45 +99,72 @@ impl Allocator {
         self.streams.homes = homes;
     }
 
-    /// Whether an allocation can belong to a stream. A larger one only reserves blocks, and sends nothing.
+    /// Whether an allocation can belong to a stream. A larger one only reserves blocks, and sends
+    /// nothing.
     fn may_stream(&self, use_: Use, count: u32) -> bool {
         use_ == Use::Data && count <= 2 * RUN_MAX && !self.streams.homes.is_empty()
     }
 
-    /// Allocates up to `count` blocks: from `near` on if it is free, otherwise close to it. A stream may continue in another mirror.
-    /// Returns `None` if no region for this use has free blocks.
+    /// Allocates up to `count` blocks: from `near` on if it is free, otherwise close to it. A
+    /// stream may continue in another mirror. Returns `None` if no region for this use has free
+    /// blocks.
     pub fn alloc(&mut self, use_: Use, near: Option<BlockNo>, count: u32) -> Option<Extent> {
         if !self.may_stream(use_, count) {
             return self.alloc_near(use_, near, count);
         }
-        let at = self.streams.all.iter().rposition(|stream| Some(stream.end) == near);
-        let due = at.map(|at| &self.streams.all[at]).filter(|stream| self.is_due(stream));
-        let (is_due, next) = (due.is_some(), due.and_then(|stream| self.best_place(stream)));
+        let at = self
+            .streams
+            .all
+            .iter()
+            .rposition(|stream| Some(stream.end) == near);
+        let due = at
+            .map(|at| &self.streams.all[at])
+            .filter(|stream| self.is_due(stream));
+        let (is_due, next) = (
+            due.is_some(),
+            due.and_then(|stream| self.best_place(stream)),
+        );
         let extent = self.alloc_near(use_, next.or(near), count)?;
         let stream = at.and_then(|at| self.streams.all.remove(at));
-        if !self.has_small(split(extent.start).0) && (stream.is_some() || count >= RUN_MIN || near == Some(extent.start)) {
+        if !self.has_small(split(extent.start).0)
+            && (stream.is_some() || count >= RUN_MIN || near == Some(extent.start))
+        {
             let stream = stream.unwrap_or_default();
-            self.streams.extend(Stream { stride: if is_due { 0 } else { stream.stride }, ..stream }, extent);
+            self.streams.extend(
+                Stream {
+                    stride: if is_due { 0 } else { stream.stride },
+                    ..stream
+                },
+                extent,
+            );
         }
         Some(extent)
     }
 
-    /// Whether this allocation should wait for a region, because its stream finds none with other peers.
+    /// Whether this allocation should wait for a region, because its stream finds none with other
+    /// peers.
     pub fn lacks_peers(&self, use_: Use, near: BlockNo, count: u32) -> bool {
         self.may_stream(use_, count)
-            && self.streams.all.iter().any(|stream| stream.end == near && self.is_due(stream))
+            && self
+                .streams
+                .all
+                .iter()
+                .any(|stream| stream.end == near && self.is_due(stream))
             && !self.has_other_peers(near.mirror)
     }
 
     /// Whether a stream in this mirror can continue in one with other peers.
     pub fn has_other_peers(&self, mirror: MirrorId) -> bool {
         let own = self.streams.homes.get(&mirror);
-        self.homes_with_space().any(|(home, peers)| Some(peers) != own && self.place_in(home, None).is_some())
+        self.homes_with_space()
+            .any(|(home, peers)| Some(peers) != own && self.place_in(home, None).is_some())
     }
 
-    /// Whether a stream has finished its stride, cannot continue at its end, or has begun outside the homes.
+    /// Whether a stream has finished its stride, cannot continue at its end, or has begun outside
+    /// the homes.
     fn is_due(&self, stream: &Stream) -> bool {
-        let is_well_placed = || self.streams.homes.contains_key(&stream.end.mirror) && self.can_continue(stream.end);
+        let is_well_placed =
+            || self.streams.homes.contains_key(&stream.end.mirror) && self.can_continue(stream.end);
         stream.stride >= STRIDE || stream.len >= LARGE && !is_well_placed()
     }
 
@@ -132,28 +174,51 @@ impl Allocator {
 
     fn can_continue(&self, end: BlockNo) -> bool {
         let (id, i) = split(end);
-        self.regions.get(&id).is_some_and(|region| self.suits_streams(id, region) && region.get(i))
+        self.regions
+            .get(&id)
+            .is_some_and(|region| self.suits_streams(id, region) && region.get(i))
     }
 
     /// The home of each region that suits a stream.
     fn homes_with_space(&self) -> impl Iterator<Item = (MirrorId, &Peers)> {
-        let regions = self.regions.iter().filter(|(id, region)| self.suits_streams(**id, region));
+        let regions = self
+            .regions
+            .iter()
+            .filter(|(id, region)| self.suits_streams(**id, region));
         regions.filter_map(|(id, _)| Some((id.0, self.streams.homes.get(&id.0)?)))
     }
 
-    /// The place in the home with the least load. A change must gain something, because it costs a fragment.
+    /// The place in the home with the least load. A change must gain something, because it costs a
+    /// fragment.
     fn best_place(&self, stream: &Stream) -> Option<BlockNo> {
-        let end_in = |home| if home == stream.end.mirror { Some(stream.end) } else { stream.left.get(&home).copied() };
-        let rank = |(home, peers)| (self.streams.load_of(peers), home != stream.end.mirror, end_in(home).is_none(), home);
+        let end_in = |home| {
+            if home == stream.end.mirror {
+                Some(stream.end)
+            } else {
+                stream.left.get(&home).copied()
+            }
+        };
+        let rank = |(home, peers)| {
+            (
+                self.streams.load_of(peers),
+                home != stream.end.mirror,
+                end_in(home).is_none(),
+                home,
+            )
+        };
         let ranked = VecSet::from_iter(self.homes_with_space().map(rank));
-        ranked.into_iter().find_map(|(.., home)| self.place_in(home, end_in(home)))
+        ranked
+            .into_iter()
+            .find_map(|(.., home)| self.place_in(home, end_in(home)))
     }
 
     /// The place in a mirror for a stream that has ended there at `end`, or is new there.
     fn place_in(&self, mirror: MirrorId, end: Option<BlockNo>) -> Option<BlockNo> {
         end.filter(|end| self.can_continue(*end)).or_else(|| {
             let regions = self.regions.range((mirror, 0)..=(mirror, u32::MAX));
-            let mut roomy = regions.filter(|(id, region)| self.suits_streams(**id, region) && self.spare(region) >= RUN_MAX);
+            let mut roomy = regions.filter(|(id, region)| {
+                self.suits_streams(**id, region) && self.spare(region) >= RUN_MAX
+            });
             roomy.find_map(|(id, region)| {
                 let (at, len) = region.find(region.cursor, RUN_MAX, &self.kept(*id))?;
                 (len == RUN_MAX).then(|| join(*id, at))

@@ -26,7 +26,13 @@ fn freed_blocks_wait_until_they_return() {
     lease(&mut allocator, 1 << 7);
     assert_eq!(allocator.alloc(Use::Meta, None, 1), None);
     come_back(&mut allocator, block);
-    assert_eq!(allocator.alloc(Use::Meta, None, 1), Some(Extent { start: block, len: 1 }));
+    assert_eq!(
+        allocator.alloc(Use::Meta, None, 1),
+        Some(Extent {
+            start: block,
+            len: 1
+        })
+    );
 }
 
 #[test]
@@ -42,7 +48,13 @@ fn late_blocks_stay_with_the_new_node() {
     assert_eq!(allocator.alloc(Use::Meta, None, 1), None);
     // No other node has allocated the block, so the state on the disks decides.
     lease(&mut allocator, 1 << 7);
-    assert_eq!(allocator.alloc(Use::Meta, None, 1), Some(Extent { start: block, len: 1 }));
+    assert_eq!(
+        allocator.alloc(Use::Meta, None, 1),
+        Some(Extent {
+            start: block,
+            len: 1
+        })
+    );
 }
 #[test]
 fn reserved_blocks_are_reported_to_returned_regions() {
@@ -77,8 +89,16 @@ fn a_run_begins_where_the_last_ended() {
     let inode = allocator.alloc(Use::Meta, None, 1).unwrap();
     let mut last = allocator.alloc(Use::Data, Some(inode.start), 256).unwrap();
     for count in [256, 1, 1, 7] {
-        let next = allocator.alloc(Use::Data, Some(after(last)), count).unwrap();
-        assert_eq!(next, Extent { start: after(last), len: count });
+        let next = allocator
+            .alloc(Use::Data, Some(after(last)), count)
+            .unwrap();
+        assert_eq!(
+            next,
+            Extent {
+                start: after(last),
+                len: count
+            }
+        );
         last = next;
     }
 }
@@ -123,18 +143,34 @@ fn allocation_skips_unreachable_mirrors() {
     let load = allocator.leased(other, Use::Meta, &[]);
     assert!(allocator.loaded(other, load, REGION_BLOCKS, &[!0; WORDS]));
     allocator.set_mirrors(VecSet::from([MirrorId(1)]), &[]);
-    assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(2));
+    assert_eq!(
+        allocator
+            .alloc(Use::Meta, Some(near), 1)
+            .unwrap()
+            .start
+            .mirror,
+        MirrorId(2)
+    );
     assert_eq!(allocator.alloc(Use::Data, Some(near), 1), None);
     assert_eq!(allocator.short(None), Some((Use::Data, None)));
     allocator.set_mirrors(VecSet::new(), &[]);
-    assert_eq!(allocator.alloc(Use::Meta, Some(near), 1).unwrap().start.mirror, MirrorId(1));
+    assert_eq!(
+        allocator
+            .alloc(Use::Meta, Some(near), 1)
+            .unwrap()
+            .start
+            .mirror,
+        MirrorId(1)
+    );
 }
 
 #[test]
 fn promises_last_until_the_next_epoch() {
     let (mut allocator, mirrors) = (lease_both(), VecSet::from([MirrorId(1)]));
     allocator.enter(Revision(5), |_| true);
-    assert!(!allocator.withhold(Revision(4), &mirrors) && !allocator.withhold(Revision(6), &mirrors));
+    assert!(
+        !allocator.withhold(Revision(4), &mirrors) && !allocator.withhold(Revision(6), &mirrors)
+    );
     let near = allocator.alloc(Use::Meta, None, 1).unwrap().start;
     assert!(allocator.withhold(Revision(5), &mirrors) && allocator.is_changing(MirrorId(1)));
     allocator.durable(near, &mut Outcome::default());
@@ -148,7 +184,10 @@ fn promises_last_until_the_next_epoch() {
 #[test]
 fn released_mirrors_lose_their_leases() {
     let mut allocator = lease_both();
-    assert_eq!(allocator.enter(Revision(1), |_| false), [(MirrorId(1), 0), (MirrorId(1), 1)]);
+    assert_eq!(
+        allocator.enter(Revision(1), |_| false),
+        [(MirrorId(1), 0), (MirrorId(1), 1)]
+    );
     assert!(!allocator.has_any());
 }
 
@@ -164,13 +203,19 @@ fn large_files_alternate_between_local_mirrors() {
     let inode = allocator.alloc(Use::Meta, None, 1).unwrap().start;
     let mut begin = |count| {
         let first = allocator.alloc(Use::Data, Some(inode), count).unwrap();
-        let second = allocator.alloc(Use::Data, Some(after(first)), count).unwrap();
+        let second = allocator
+            .alloc(Use::Data, Some(after(first)), count)
+            .unwrap();
         assert_eq!(second.start, after(first), "the file grows contiguously");
         first.start.mirror
     };
     let large: VecSet<MirrorId> = [begin(256), begin(256)].into();
     assert_eq!(large, VecSet::from(homes));
-    assert_eq!([begin(4), begin(4)], [MirrorId(1); 2], "small files stay with their inode");
+    assert_eq!(
+        [begin(4), begin(4)],
+        [MirrorId(1); 2],
+        "small files stay with their inode"
+    );
 }
 
 #[test]
@@ -182,7 +227,10 @@ fn directories_alternate_between_local_mirrors() {
     assert!(allocator.loaded((MirrorId(2), 0), load, REGION_BLOCKS, &[!0; WORDS]));
     assert_eq!(allocator.short(None), None);
     let make = |allocator: &mut Allocator| allocator.alloc(Use::Meta, None, 1).unwrap().start;
-    assert_eq!([make(&mut allocator).mirror, make(&mut allocator).mirror], [MirrorId(1); 2]);
+    assert_eq!(
+        [make(&mut allocator).mirror, make(&mut allocator).mirror],
+        [MirrorId(1); 2]
+    );
     // It was the second home's turn, so the node leases a region there.
     assert_eq!(allocator.short(None), Some((Use::Meta, Some(MirrorId(2)))));
     let load = allocator.leased((MirrorId(2), 1), Use::Meta, &[]);
@@ -190,9 +238,20 @@ fn directories_alternate_between_local_mirrors() {
     allocator.tried(Use::Meta, Some(MirrorId(2)));
     assert_eq!(allocator.short(None), None);
     let dirs = [make(&mut allocator), make(&mut allocator)];
-    assert_eq!(VecSet::from(dirs.map(|dir| dir.mirror)), VecSet::from(homes));
+    assert_eq!(
+        VecSet::from(dirs.map(|dir| dir.mirror)),
+        VecSet::from(homes)
+    );
     for dir in dirs {
-        assert_eq!(allocator.alloc(Use::Meta, Some(dir), 1).unwrap().start.mirror, dir.mirror, "files stay with their directory");
+        assert_eq!(
+            allocator
+                .alloc(Use::Meta, Some(dir), 1)
+                .unwrap()
+                .start
+                .mirror,
+            dir.mirror,
+            "files stay with their directory"
+        );
     }
 }
 
@@ -218,7 +277,13 @@ fn small_files_never_follow_large_ones() {
     let mut allocator = lease_both();
     allocator.set_compact(true);
     let inode = allocator.alloc(Use::Meta, None, 1).unwrap().start;
-    let small = |allocator: &mut Allocator| allocator.alloc(Use::Data, Some(inode), 3).unwrap().start.mirror;
+    let small = |allocator: &mut Allocator| {
+        allocator
+            .alloc(Use::Data, Some(inode), 3)
+            .unwrap()
+            .start
+            .mirror
+    };
     let mut end = inode;
     for mirror in 2..6 {
         assert_eq!(small(&mut allocator), MirrorId(1));
@@ -229,7 +294,10 @@ fn small_files_never_follow_large_ones() {
         assert_eq!(end, BlockNo::new(MirrorId(mirror), REGION_BLOCKS));
     }
     allocator.share();
-    assert!(allocator.alloc(Use::Data, Some(end), LARGE).is_some(), "a full file system uses all its space");
+    assert!(
+        allocator.alloc(Use::Data, Some(end), LARGE).is_some(),
+        "a full file system uses all its space"
+    );
 }
 
 #[test]
@@ -239,7 +307,9 @@ fn directories_stay_in_few_mirrors() {
     (1..=4).for_each(|mirror| lease_empty(&mut allocator, mirror, Use::Meta));
     lease_empty(&mut allocator, 9, Use::Data);
     allocator.set_mirrors(VecSet::new(), &[MirrorId(9)]);
-    let used: VecSet<u32> = (0..20).map(|_| allocator.alloc(Use::Meta, None, 1).unwrap().start.mirror.0).collect();
+    let used: VecSet<u32> = (0..20)
+        .map(|_| allocator.alloc(Use::Meta, None, 1).unwrap().start.mirror.0)
+        .collect();
     assert_eq!((used, allocator.short(None)), ((1..=4).collect(), None));
 }
 
@@ -251,17 +321,35 @@ fn only_removals_pass_the_floor() {
     allocator.set_floor(true);
     let load = allocator.leased(REGION, Use::Data, &[]);
     assert!(allocator.loaded(REGION, load, 256, &[!0; 4]));
-    let (first, len) = (join(REGION, 0), |extent: Option<Extent>| extent.map(|extent| extent.len));
-    assert_eq!(allocator.clone().alloc_beside(Use::Data, first, first, 253), None);
-    assert_eq!(len(allocator.clone().alloc_in_window(InWindow::At(first), 256)), Some(252));
+    let (first, len) = (join(REGION, 0), |extent: Option<Extent>| {
+        extent.map(|extent| extent.len)
+    });
+    assert_eq!(
+        allocator.clone().alloc_beside(Use::Data, first, first, 253),
+        None
+    );
+    assert_eq!(
+        len(allocator.clone().alloc_in_window(InWindow::At(first), 256)),
+        Some(252)
+    );
     assert_eq!(len(allocator.alloc(Use::Data, None, 256)), Some(252));
-    assert!(allocator.alloc(Use::Data, None, 1).is_none() && allocator.is_spent(REGION) && !allocator.has_any());
-    let offers = |own: &mut Allocator| own.above_floor(Space::of(REGION_BLOCKS + 256, vec![256, 5])).offers;
+    assert!(
+        allocator.alloc(Use::Data, None, 1).is_none()
+            && allocator.is_spent(REGION)
+            && !allocator.has_any()
+    );
+    let offers = |own: &mut Allocator| {
+        own.above_floor(Space::of(REGION_BLOCKS + 256, vec![256, 5]))
+            .offers
+    };
     assert_eq!(
         [Goal::Blocks, Goal::Removal].map(|goal| allocator.for_goal(goal, offers)),
         [vec![(1, 1)], vec![(0, 256), (1, 5)]]
     );
-    assert_eq!(len(allocator.for_goal(Goal::Removal, |own| own.alloc(Use::Data, None, 9))), Some(4));
+    assert_eq!(
+        len(allocator.for_goal(Goal::Removal, |own| own.alloc(Use::Data, None, 9))),
+        Some(4)
+    );
 }
 
 /// A node with an empty region in each of these homes, which are given by their peers.
@@ -269,7 +357,16 @@ fn with_peers(peers: &[u32]) -> Allocator {
     let mut allocator = Allocator::default();
     allocator.set_compact(true);
     (1..=peers.len() as u32).for_each(|mirror| lease_empty(&mut allocator, mirror, Use::Data));
-    allocator.set_peers((1..).map(MirrorId).zip(peers.iter().map(|peer| Peers::from([cluster::NodeId(*peer)]))).collect());
+    allocator.set_peers(
+        (1..)
+            .map(MirrorId)
+            .zip(
+                peers
+                    .iter()
+                    .map(|peer| Peers::from([cluster::NodeId(*peer)])),
+            )
+            .collect(),
+    );
     allocator
 }
 
@@ -278,7 +375,9 @@ fn stream<const FILES: usize>(allocator: &mut Allocator, count: u32) -> [Vec<Ext
     let mut files = [const { Vec::<Extent>::new() }; FILES];
     for _ in 0..8 * STRIDE / count {
         for file in &mut files {
-            let next = allocator.alloc(Use::Data, file.last().map(|last| last.end()), count).unwrap();
+            let next = allocator
+                .alloc(Use::Data, file.last().map(|last| last.end()), count)
+                .unwrap();
             match file.last_mut().filter(|last| last.end() == next.start) {
                 Some(last) => last.len += next.len,
                 None => file.push(next),
@@ -292,16 +391,33 @@ fn stream<const FILES: usize>(allocator: &mut Allocator, count: u32) -> [Vec<Ext
 #[test]
 fn a_stream_alternates_between_its_peers() {
     let [file] = stream(&mut with_peers(&[2, 3]), 256);
-    let places = Vec::from_iter(file.iter().map(|run| (run.start.mirror.0, run.start.index / STRIDE, run.len / STRIDE)));
-    assert_eq!(places, [(1, 0, 1), (2, 0, 2), (1, 1, 2), (2, 2, 2), (1, 3, 1)]);
+    let places = Vec::from_iter(file.iter().map(|run| {
+        (
+            run.start.mirror.0,
+            run.start.index / STRIDE,
+            run.len / STRIDE,
+        )
+    }));
+    assert_eq!(
+        places,
+        [(1, 0, 1), (2, 0, 2), (1, 1, 2), (2, 2, 2), (1, 3, 1)]
+    );
 }
 
 #[test]
 fn streams_change_mirrors_only_for_a_gain() {
-    assert_eq!(stream(&mut with_peers(&[2, 2]), 256).map(|file| file.len()), [1]);
+    assert_eq!(
+        stream(&mut with_peers(&[2, 2]), 256).map(|file| file.len()),
+        [1]
+    );
     // The files begin in the same region, and one of them moves.
     let files: [_; 2] = stream(&mut with_peers(&[2, 3]), 256);
-    assert!(files.iter().all(|file| file.last().unwrap().len >= 4 * STRIDE), "{files:?}");
+    assert!(
+        files
+            .iter()
+            .all(|file| file.last().unwrap().len >= 4 * STRIDE),
+        "{files:?}"
+    );
 }
 
 #[test]
@@ -310,9 +426,18 @@ fn a_stream_misses_other_peers() {
     allocator.gone((MirrorId(3), 0));
     let first = allocator.alloc(Use::Data, None, 256).unwrap();
     assert!(!allocator.lacks_peers(Use::Data, first.end(), 256));
-    let last = (0..3).fold(first, |last, _| allocator.alloc(Use::Data, Some(last.end()), 256).unwrap());
+    let last = (0..3).fold(first, |last, _| {
+        allocator.alloc(Use::Data, Some(last.end()), 256).unwrap()
+    });
     assert!(allocator.lacks_peers(Use::Data, last.end(), 256));
     lease_empty(&mut allocator, 3, Use::Data);
     assert!(!allocator.lacks_peers(Use::Data, last.end(), 256));
-    assert_eq!(allocator.alloc(Use::Data, Some(last.end()), 256).unwrap().start.mirror, MirrorId(3));
+    assert_eq!(
+        allocator
+            .alloc(Use::Data, Some(last.end()), 256)
+            .unwrap()
+            .start
+            .mirror,
+        MirrorId(3)
+    );
 }

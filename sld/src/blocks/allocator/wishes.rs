@@ -1,7 +1,8 @@
 //! Allocates blocks in special places: beside an inode, or in a window.
 //!
-//! A window belongs to the file that has its first block. The allocator keeps no record of that. It only hands out the regions of
-//! windows last for other uses. So the rest of a window counts as free, and is free when the disk runs full.
+//! A window belongs to the file that has its first block. The allocator keeps no record of that. It
+//! only hands out the regions of windows last for other uses. So the rest of a window counts as
+//! free, and is free when the disk runs full.
 
 use super::{Allocator, Region, RegionId, split};
 use crate::api::{Extent, InWindow, RUN_MAX, Use};
@@ -15,9 +16,16 @@ const MISSES_FIRST: u32 = 3;
 const MISSES_BETWEEN: u32 = 256;
 
 impl Allocator {
-    /// Allocates exactly `count` blocks in the mirror of an inode, from `near` on if possible. A region of the other use serves
-    /// while it is half empty, because the smallest mirrors have only one.
-    pub fn alloc_beside(&mut self, use_: Use, inode: BlockNo, near: BlockNo, count: u32) -> Option<Extent> {
+    /// Allocates exactly `count` blocks in the mirror of an inode, from `near` on if possible. A
+    /// region of the other use serves while it is half empty, because the smallest mirrors have
+    /// only one.
+    pub fn alloc_beside(
+        &mut self,
+        use_: Use,
+        inode: BlockNo,
+        near: BlockNo,
+        count: u32,
+    ) -> Option<Extent> {
         let (last, next) = split(near);
         let grows = use_ == Use::Data && near != inode;
         let before = self.stop_growing(grows.then_some((last, next)));
@@ -25,12 +33,20 @@ impl Allocator {
             let suits = r.use_ == use_ || r.use_ != Use::Scattered && r.free > REGION_BLOCKS / 2;
             suits && self.is_usable(id, r) && self.spare(r) >= count
         };
-        let regions = self.regions.range((inode.mirror, 0)..=(inode.mirror, u32::MAX));
+        let regions = self
+            .regions
+            .range((inode.mirror, 0)..=(inode.mirror, u32::MAX));
         let mut regions: Vec<_> = regions.filter(|(id, r)| hosts(**id, r)).collect();
         regions.sort_by_key(|(id, r)| (r.use_ != use_, **id != last, !r.has_small));
         let found = regions.into_iter().find_map(|(id, r)| {
-            let from = if *id == last && (grows || r.use_ == use_) { next } else { r.cursor };
-            r.find(from, count, &self.kept(*id)).filter(|(_, n)| *n == count).map(|(at, _)| (*id, at))
+            let from = if *id == last && (grows || r.use_ == use_) {
+                next
+            } else {
+                r.cursor
+            };
+            r.find(from, count, &self.kept(*id))
+                .filter(|(_, n)| *n == count)
+                .map(|(at, _)| (*id, at))
         });
         let Some((id, at)) = found else {
             self.growing.extend(before);
@@ -38,9 +54,15 @@ impl Allocator {
             return None;
         };
         if grows {
-            self.keep_after(id, at + count, before.map_or(count, |g| g.len.saturating_add(count)));
+            self.keep_after(
+                id,
+                at + count,
+                before.map_or(count, |g| g.len.saturating_add(count)),
+            );
         } else if self.is_compact && use_ == Use::Data {
-            self.regions.entry(id).and_modify(|r| r.has_small = r.use_ == Use::Data);
+            self.regions
+                .entry(id)
+                .and_modify(|r| r.has_small = r.use_ == Use::Data);
         }
         Some(self.take(id, at, count))
     }
@@ -55,12 +77,18 @@ impl Allocator {
         let (id, at) = match place {
             InWindow::At(block) => split(block),
             InWindow::New(offset) => {
-                let mut regions = self.regions.iter().filter(|(id, r)| r.use_ == Use::Scattered && self.is_usable(**id, r));
+                let mut regions = self
+                    .regions
+                    .iter()
+                    .filter(|(id, r)| r.use_ == Use::Scattered && self.is_usable(**id, r));
                 regions.find_map(|(id, r)| Some((*id, r.empty_window()? + offset % RUN_MAX)))?
             }
         };
         let region = self.regions.get(&id).filter(|r| self.is_usable(id, r))?;
-        let len = region.run(at, count.min(RUN_MAX - at % RUN_MAX).min(self.spare(region)));
+        let len = region.run(
+            at,
+            count.min(RUN_MAX - at % RUN_MAX).min(self.spare(region)),
+        );
         (len > 0).then(|| self.take(id, at, len))
     }
 }
@@ -68,6 +96,8 @@ impl Allocator {
 impl Region {
     fn empty_window(&self) -> Option<u32> {
         let mut windows = self.words.chunks((RUN_MAX / u64::BITS) as usize);
-        windows.position(|words| words.iter().all(|word| *word == !0)).map(|window| window as u32 * RUN_MAX)
+        windows
+            .position(|words| words.iter().all(|word| *word == !0))
+            .map(|window| window as u32 * RUN_MAX)
     }
 }

@@ -21,40 +21,91 @@ impl WriteBack {
                 *batches.entry((v.block.mirror, v.level)).or_default() += v.weight();
             }
             if v.class == WriteClass::FreshData {
-                assert!(v.deps.is_empty() && v.data_of.is_empty() && v.level == 0, "{id:?}: fresh data after something");
+                assert!(
+                    v.deps.is_empty() && v.data_of.is_empty() && v.level == 0,
+                    "{id:?}: fresh data after something"
+                );
             }
-            for run in self.runs.over(v.block, v.len).filter(|run| run < id).map(|run| &self.versions[&run]) {
-                assert!(run.ticket.is_some() || (v.ticket.is_none() && run.level < v.level), "{v:?} overtakes {run:?}");
+            for run in self
+                .runs
+                .over(v.block, v.len)
+                .filter(|run| run < id)
+                .map(|run| &self.versions[&run])
+            {
+                assert!(
+                    run.ticket.is_some() || (v.ticket.is_none() && run.level < v.level),
+                    "{v:?} overtakes {run:?}"
+                );
             }
             for d in &v.deps {
-                let w = self.versions.get(d).expect("an edge to a version that is gone");
+                let w = self
+                    .versions
+                    .get(d)
+                    .expect("an edge to a version that is gone");
                 assert!(w.dependents.contains(id));
-                assert_eq!(self.ties.set_of(v.object), self.ties.set_of(w.object), "{id:?} after {d:?} of another set");
+                assert_eq!(
+                    self.ties.set_of(v.object),
+                    self.ties.set_of(w.object),
+                    "{id:?} after {d:?} of another set"
+                );
                 let strict = u64::from(w.block.mirror != v.block.mirror);
-                assert!(v.level >= w.level + strict || w.ticket.is_some() && strict == 0, "{id:?} {v:?} after {d:?} {w:?}");
+                assert!(
+                    v.level >= w.level + strict || w.ticket.is_some() && strict == 0,
+                    "{id:?} {v:?} after {d:?} {w:?}"
+                );
                 assert!(!v.wanted || w.wanted, "{id:?} wanted, {d:?} not");
                 if v.ticket.is_some() {
-                    assert!(strict == 0 && w.ticket.is_some_and(|t| Some(t) <= v.ticket), "{id:?} submitted before {d:?}");
+                    assert!(
+                        strict == 0 && w.ticket.is_some_and(|t| Some(t) <= v.ticket),
+                        "{id:?} submitted before {d:?}"
+                    );
                 }
             }
             for (o, upto) in &v.data_of {
                 for (m, set) in self.objects.get(o).map(|o| &o.data).into_iter().flatten() {
                     for d in set.range(..=*upto) {
                         let w = &self.versions[d];
-                        assert_eq!(self.ties.set_of(v.object), self.ties.set_of(*o), "{id:?} after data of another set");
-                        assert!(v.level >= w.level + u64::from(*m != v.block.mirror), "{id:?} {v:?} after data {d:?} {w:?}");
+                        assert_eq!(
+                            self.ties.set_of(v.object),
+                            self.ties.set_of(*o),
+                            "{id:?} after data of another set"
+                        );
+                        assert!(
+                            v.level >= w.level + u64::from(*m != v.block.mirror),
+                            "{id:?} {v:?} after data {d:?} {w:?}"
+                        );
                         assert!(!v.wanted || w.wanted);
-                        assert!(v.ticket.is_none() || w.ticket.is_some_and(|t| Some(t) <= v.ticket));
+                        assert!(
+                            v.ticket.is_none() || w.ticket.is_some_and(|t| Some(t) <= v.ticket)
+                        );
                     }
                 }
             }
         }
-        assert_eq!((bytes, unwanted), (self.bytes, self.unwanted_bytes), "dirty bytes");
+        assert_eq!(
+            (bytes, unwanted),
+            (self.bytes, self.unwanted_bytes),
+            "dirty bytes"
+        );
         for (object, o) in &self.objects {
-            assert_eq!(o.essentials, self.essentials(*object).count(), "essential versions of {object:?}");
-            assert_eq!(o.bytes, o.all.iter().map(|id| self.versions[id].bytes()).sum::<usize>(), "bytes of {object:?}");
+            assert_eq!(
+                o.essentials,
+                self.essentials(*object).count(),
+                "essential versions of {object:?}"
+            );
+            assert_eq!(
+                o.bytes,
+                o.all
+                    .iter()
+                    .map(|id| self.versions[id].bytes())
+                    .sum::<usize>(),
+                "bytes of {object:?}"
+            );
         }
-        assert!(self.ties.len() <= self.objects.len(), "clean objects have ties");
+        assert!(
+            self.ties.len() <= self.objects.len(),
+            "clean objects have ties"
+        );
         assert_eq!(batches, self.batches, "sizes of batches");
         for ((m, l), n) in &batches {
             assert!(*n <= WriteGroup::BLOCKS_MAX, "batch {m} {l} of {n} blocks");
@@ -65,7 +116,10 @@ impl WriteBack {
             for (a, b) in chain.iter().zip(chain.iter().skip(1)) {
                 let (va, vb) = (&self.versions[a], &self.versions[b]);
                 assert!(a < b && va.block == *block && vb.block == *block);
-                assert!(va.ticket.is_some() || (vb.ticket.is_none() && va.level < vb.level), "{block}: {va:?} before {vb:?}");
+                assert!(
+                    va.ticket.is_some() || (vb.ticket.is_none() && va.level < vb.level),
+                    "{block}: {va:?} before {vb:?}"
+                );
                 assert!(!vb.wanted || va.wanted);
             }
         }

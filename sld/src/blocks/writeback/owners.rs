@@ -1,7 +1,7 @@
 //! Claims: versions that overwrite or free blocks on the word of a pointer, which may be wrong.
 //!
-//! A version needs no claim if this node has just allocated its block. Neither does a structure, because the file system reads it
-//! before it overwrites it, and a read checks the owner.
+//! A version needs no claim if this node has just allocated its block. Neither does a structure,
+//! because the file system reads it before it overwrites it, and a read checks the owner.
 
 use super::{Settled, Ticket, Version, VersionId, WriteBack};
 use crate::api::{Content, Extent, ObjectId, WriteClass};
@@ -11,17 +11,30 @@ use mirror::{Kind, Ownership};
 use std::collections::BTreeSet;
 
 /// Whether a write to blocks that are not new needs a claim.
-pub(super) fn needs_claim(object: ObjectId, blocks: Extent, content: &Content, class: WriteClass) -> bool {
+pub(super) fn needs_claim(
+    object: ObjectId,
+    blocks: Extent,
+    content: &Content,
+    class: WriteClass,
+) -> bool {
     let is_structure = matches!(content, Content::Data(_)) && !class.is_data();
     matches!(object, ObjectId::Inode(own) if !is_structure && (blocks.start.pack(), blocks.len) != (own, 1))
 }
 
 impl Version {
     pub(super) fn add_claim(&self, claims: &mut Vec<Ownership>) {
-        let (true, ObjectId::Inode(owner)) = (self.has_claim, self.object) else { return };
+        let (true, ObjectId::Inode(owner)) = (self.has_claim, self.object) else {
+            return;
+        };
         match claims.last_mut() {
-            Some(last) if (last.owner, last.indexes().end) == (owner, self.block.index) => last.len += self.len,
-            _ => claims.push(Ownership { index: self.block.index, len: self.len, owner }),
+            Some(last) if (last.owner, last.indexes().end) == (owner, self.block.index) => {
+                last.len += self.len
+            }
+            _ => claims.push(Ownership {
+                index: self.block.index,
+                len: self.len,
+                owner,
+            }),
         }
     }
 }
@@ -29,36 +42,62 @@ impl Version {
 impl WriteBack {
     /// The versions of a block, newest first.
     fn versions_of(&self, block: BlockNo) -> impl Iterator<Item = &Version> {
-        let runs = std::iter::once_with(move || self.runs.over(block, 1).collect::<BTreeSet<_>>().into_iter().rev());
+        let runs = std::iter::once_with(move || {
+            self.runs
+                .over(block, 1)
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .rev()
+        });
         let own = self.chains.get(&block).into_iter().flatten().rev().copied();
-        own.chain(runs.flatten()).filter_map(|id| self.versions.get(&id).map(Box::as_ref))
+        own.chain(runs.flatten())
+            .filter_map(|id| self.versions.get(&id).map(Box::as_ref))
     }
 
     /// Like `newest`, without the claims of other objects.
     pub fn newest_for(&self, object: ObjectId, block: BlockNo) -> Option<Content> {
-        let newest = self.versions_of(block).find(|v| !v.has_claim || v.object == object)?;
+        let newest = self
+            .versions_of(block)
+            .find(|v| !v.has_claim || v.object == object)?;
         // An old inode number can lead to the copy of another inode, which would look like damage.
-        Some(if newest.tag.kind == Kind::Kept && newest.object != object { Content::Free } else { newest.content_of(block) })
+        Some(
+            if newest.tag.kind == Kind::Kept && newest.object != object {
+                Content::Free
+            } else {
+                newest.content_of(block)
+            },
+        )
     }
 
     /// Whether another object has allocated a block, as far as the versions tell.
     pub fn belongs_to_other(&self, object: ObjectId, block: BlockNo) -> bool {
-        self.versions_of(block).find(|v| !v.has_claim).is_some_and(|v| v.object != object)
+        self.versions_of(block)
+            .find(|v| !v.has_claim)
+            .is_some_and(|v| v.object != object)
     }
 
-    /// Shortens a piece of a write, so that either all its blocks are new or none. The disks do not know new ones yet.
+    /// Shortens a piece of a write, so that either all its blocks are new or none. The disks do not
+    /// know new ones yet.
     pub(super) fn equally_new(&self, piece: Extent, is_new: impl Fn(BlockNo) -> bool) -> Extent {
         // A new block that has no version can only be part of a new run.
         if piece.len == 1 || self.runs.over(piece.start, piece.len).next().is_none() {
             return piece;
         }
-        Extent { len: piece.blocks().take_while(|block| is_new(*block) == is_new(piece.start)).count() as u32, ..piece }
+        Extent {
+            len: piece
+                .blocks()
+                .take_while(|block| is_new(*block) == is_new(piece.start))
+                .count() as u32,
+            ..piece
+        }
     }
 
     /// Records that a group will lack the blocks at these indexes, and the rest of their runs.
     pub fn refuse(&mut self, ticket: Ticket, indexes: &BTreeSet<u32>) {
         for id in self.tickets.get(&ticket).into_iter().flatten() {
-            let Some(v) = self.versions.get(id) else { continue };
+            let Some(v) = self.versions.get(id) else {
+                continue;
+            };
             let len = kept(v.block, v.len, indexes);
             self.refused.extend((len < v.len).then_some((*id, len)));
         }
@@ -66,16 +105,28 @@ impl WriteBack {
 
     /// Records that none of a group's blocks exists.
     pub fn refuse_all(&mut self, ticket: Ticket) {
-        self.refused.extend(self.tickets.get(&ticket).into_iter().flatten().map(|id| (*id, 0)));
+        self.refused.extend(
+            self.tickets
+                .get(&ticket)
+                .into_iter()
+                .flatten()
+                .map(|id| (*id, 0)),
+        );
     }
 
     /// Shortens a version that has settled to the blocks that were written.
     pub(super) fn drop_refused(&mut self, id: VersionId, v: &mut Version, settled: &mut Settled) {
-        let Some(len) = self.refused.remove(&id) else { return };
+        let Some(len) = self.refused.remove(&id) else {
+            return;
+        };
         let refused = v.extent().blocks().skip(len as usize);
         match v.content {
-            Content::Free => settled.kept.extend(refused.filter(|block| !self.has(*block))),
-            Content::Data(_) | Content::Zeros => settled.lost.extend(refused.map(|block| (block, v.object))),
+            Content::Free => settled
+                .kept
+                .extend(refused.filter(|block| !self.has(*block))),
+            Content::Data(_) | Content::Zeros => {
+                settled.lost.extend(refused.map(|block| (block, v.object)))
+            }
         }
         v.len = len;
     }
@@ -88,12 +139,35 @@ mod tests {
 
     #[test]
     fn only_its_owner_sees_a_copy() {
-        let (mut wb, mut operation, block) = (WriteBack::default(), Operation::new(), BlockNo::new(cluster::MirrorId(1), 7));
-        let (object, content) = (ObjectId::Inode(3), Content::Data(vec![1; cluster::BLOCK_SIZE].into()));
-        let (tag, class) = (Tag { kind: Kind::Kept, owner: 3, ..Tag::default() }, WriteClass::FreshData);
-        operation.push(Write { block, len: 1, object, content: content.clone(), tag, class, after: Vec::new() });
+        let (mut wb, mut operation, block) = (
+            WriteBack::default(),
+            Operation::new(),
+            BlockNo::new(cluster::MirrorId(1), 7),
+        );
+        let (object, content) = (
+            ObjectId::Inode(3),
+            Content::Data(vec![1; cluster::BLOCK_SIZE].into()),
+        );
+        let (tag, class) = (
+            Tag {
+                kind: Kind::Kept,
+                owner: 3,
+                ..Tag::default()
+            },
+            WriteClass::FreshData,
+        );
+        operation.push(Write {
+            block,
+            len: 1,
+            object,
+            content: content.clone(),
+            tag,
+            class,
+            after: Vec::new(),
+        });
         wb.commit(cluster::Instant(0), operation, |_| true);
-        let seen = [object, ObjectId::Inode(block.pack())].map(|reader| wb.newest_for(reader, block));
+        let seen =
+            [object, ObjectId::Inode(block.pack())].map(|reader| wb.newest_for(reader, block));
         assert_eq!(seen, [Some(content), Some(Content::Free)]);
     }
 }

@@ -1,7 +1,8 @@
-//! Sorts the write-behind out after an absence of the node: drops some sets of objects, and submits the others again.
+//! Sorts the write-behind out after an absence of the node: drops some sets of objects, and submits
+//! the others again.
 //!
-//! Invariant: a version that has survived the node's death is not written again. Its block would go back in time, or its free
-//! would hit a block that another node has allocated since.
+//! Invariant: a version that has survived the node's death is not written again. Its block would go
+//! back in time, or its free would hit a block that another node has allocated since.
 //!
 //! Excludes: which sets may stay (`shell::returning`).
 
@@ -19,11 +20,13 @@ pub struct TiedSet {
     pub objects: BTreeSet<ObjectId>,
     /// The regions of their new blocks. These look free to the other nodes.
     pub allocates_in: BTreeSet<ObjectId>,
-    /// The inodes whose frees have reached the disks. Another node may have given such a number to a new file in their region.
+    /// The inodes whose frees have reached the disks. Another node may have given such a number to
+    /// a new file in their region.
     pub freed: BTreeSet<ObjectId>,
     /// See [`crate::Operation::is_of_service`].
     pub is_of_service: bool,
-    /// The projects in which the objects have changed under a tenancy. `None` stands for those that have had none.
+    /// The projects in which the objects have changed under a tenancy. `None` stands for those that
+    /// have had none.
     pub tenancies: BTreeSet<Option<u32>>,
 }
 
@@ -34,7 +37,11 @@ impl TiedSet {
             .iter()
             .chain(&self.allocates_in)
             .copied()
-            .chain(self.freed.iter().filter_map(|inode| region_of_object(*inode)))
+            .chain(
+                self.freed
+                    .iter()
+                    .filter_map(|inode| region_of_object(*inode)),
+            )
     }
 }
 
@@ -65,17 +72,34 @@ impl WriteBack {
         }
     }
 
-    /// All sets. `is_new` says whether this node has allocated some blocks, and they are not durable yet. `counter_of` has
-    /// the counters on the disks for the blocks `in_doubt` of the objects that are `freeing`.
-    pub fn sets(&self, is_new: &dyn Fn(Extent) -> bool, counter_of: &dyn Fn(BlockNo) -> u64) -> Vec<TiedSet> {
-        let sent = self.counters.iter().filter_map(|(ticket, counter)| Some((self.tickets.get(ticket)?, *counter)));
-        let sent = BTreeMap::from_iter(sent.flat_map(|(ids, counter)| ids.iter().map(move |id| (*id, counter))));
+    /// All sets. `is_new` says whether this node has allocated some blocks, and they are not
+    /// durable yet. `counter_of` has the counters on the disks for the blocks `in_doubt` of the
+    /// objects that are `freeing`.
+    pub fn sets(
+        &self,
+        is_new: &dyn Fn(Extent) -> bool,
+        counter_of: &dyn Fn(BlockNo) -> u64,
+    ) -> Vec<TiedSet> {
+        let sent = self
+            .counters
+            .iter()
+            .filter_map(|(ticket, counter)| Some((self.tickets.get(ticket)?, *counter)));
+        let sent = BTreeMap::from_iter(
+            sent.flat_map(|(ids, counter)| ids.iter().map(move |id| (*id, counter))),
+        );
         let mut sets: BTreeMap<SetId, TiedSet> = BTreeMap::new();
         for (id, v) in &self.versions {
-            let (set, own) = (sets.entry(self.ties.set_of(v.object)).or_default(), self.objects.get(&v.object));
+            let (set, own) = (
+                sets.entry(self.ties.set_of(v.object)).or_default(),
+                self.objects.get(&v.object),
+            );
             set.objects.insert(v.object);
-            set.allocates_in.extend(is_new(v.extent()).then(|| region_of(v.block)));
-            let has_freed = frees_inode(v) && sent.get(id).is_some_and(|counter| counter_of(v.block) >= *counter);
+            set.allocates_in
+                .extend(is_new(v.extent()).then(|| region_of(v.block)));
+            let has_freed = frees_inode(v)
+                && sent
+                    .get(id)
+                    .is_some_and(|counter| counter_of(v.block) >= *counter);
             if has_freed || own.is_some_and(|own| own.freed.is_some()) {
                 set.freed.insert(v.object);
             }
@@ -87,25 +111,42 @@ impl WriteBack {
 
     /// The inodes that the versions free.
     pub fn freeing(&self) -> BTreeSet<ObjectId> {
-        self.versions.values().filter(|v| frees_inode(v)).map(|v| v.object).collect()
+        self.versions
+            .values()
+            .filter(|v| frees_inode(v))
+            .map(|v| v.object)
+            .collect()
     }
 
     /// The blocks of these objects that the disks may or may not have got.
     pub fn in_doubt(&self, objects: &BTreeSet<ObjectId>) -> Vec<Extent> {
-        let sent = self.counters.keys().filter_map(|ticket| self.tickets.get(ticket)).flatten();
-        sent.filter_map(|id| self.versions.get(id)).filter(|v| objects.contains(&v.object)).map(|v| v.extent()).collect()
+        let sent = self
+            .counters
+            .keys()
+            .filter_map(|ticket| self.tickets.get(ticket))
+            .flatten();
+        sent.filter_map(|id| self.versions.get(id))
+            .filter(|v| objects.contains(&v.object))
+            .map(|v| v.extent())
+            .collect()
     }
 
     /// Whether a service has changed an object since it was last clean.
     pub fn is_of_service(&self, object: ObjectId) -> bool {
-        self.objects.get(&object).is_some_and(|own| own.is_of_service)
+        self.objects
+            .get(&object)
+            .is_some_and(|own| own.is_of_service)
     }
 
-    /// Drops the versions of all objects but the `kept` ones, which must be whole sets. Only the `missed` ones count as lost. The
-    /// caller must then call `resume`.
+    /// Drops the versions of all objects but the `kept` ones, which must be whole sets. Only the
+    /// `missed` ones count as lost. The caller must then call `resume`.
     pub fn keep_only(&mut self, kept: &BTreeSet<ObjectId>, missed: &BTreeSet<ObjectId>) -> Dropped {
         let (mut dropped, mut lost, mut ids) = (Dropped::default(), BTreeMap::new(), Vec::new());
-        for (id, v) in self.versions.iter().filter(|(_, v)| !kept.contains(&v.object)) {
+        for (id, v) in self
+            .versions
+            .iter()
+            .filter(|(_, v)| !kept.contains(&v.object))
+        {
             if missed.contains(&v.object) {
                 lost.insert(v.block, v.object);
                 dropped.broken.extend(&v.flushes);
@@ -117,23 +158,47 @@ impl WriteBack {
         for id in ids {
             self.remove(id, &mut settled);
         }
-        dropped.blocks.extend(settled.freed.into_iter().map(|(start, _)| Extent { start, len: 1 }));
-        Dropped { lost: lost.into_iter().collect(), flushed: settled.flushed, unsaved: settled.saved, ..dropped }
+        dropped.blocks.extend(
+            settled
+                .freed
+                .into_iter()
+                .map(|(start, _)| Extent { start, len: 1 }),
+        );
+        Dropped {
+            lost: lost.into_iter().collect(),
+            flushed: settled.flushed,
+            unsaved: settled.saved,
+            ..dropped
+        }
     }
 
-    /// Settles the versions that the disks have got, and returns the rest of each group under a new ticket. The caller must submit
-    /// these before any others. `counter_of` has the counters on the disks for all blocks `in_doubt`.
+    /// Settles the versions that the disks have got, and returns the rest of each group under a new
+    /// ticket. The caller must submit these before any others. `counter_of` has the counters on the
+    /// disks for all blocks `in_doubt`.
     pub fn resume(&mut self, counter_of: &dyn Fn(BlockNo) -> u64) -> (Settled, Vec<Submission>) {
-        let (mut settled, mut again, counters) = (Settled::default(), Vec::new(), std::mem::take(&mut self.counters));
+        let (mut settled, mut again, counters) = (
+            Settled::default(),
+            Vec::new(),
+            std::mem::take(&mut self.counters),
+        );
         self.acked_early.clear();
         for (ticket, ids) in std::mem::take(&mut self.tickets) {
             let (mut rest, mut fresh_blocks) = (Vec::new(), 0);
             for id in ids {
-                let Some(v) = self.versions.get(&id) else { continue };
-                if counters.get(&ticket).is_some_and(|counter| self.has_survived((id, v), *counter, counter_of)) {
+                let Some(v) = self.versions.get(&id) else {
+                    continue;
+                };
+                if counters
+                    .get(&ticket)
+                    .is_some_and(|counter| self.has_survived((id, v), *counter, counter_of))
+                {
                     self.settle_version(id, &mut settled);
                 } else {
-                    fresh_blocks += if v.class == WriteClass::FreshData { v.weight() } else { 0 };
+                    fresh_blocks += if v.class == WriteClass::FreshData {
+                        v.weight()
+                    } else {
+                        0
+                    };
                     rest.push(id);
                 }
             }
@@ -146,9 +211,21 @@ impl WriteBack {
         (settled, again)
     }
 
-    /// A block has a higher counter if a later group has survived too, or if another node has allocated it after this free.
-    fn has_survived(&self, (id, v): (VersionId, &Version), counter: u64, counter_of: &dyn Fn(BlockNo) -> u64) -> bool {
+    /// A block has a higher counter if a later group has survived too, or if another node has
+    /// allocated it after this free.
+    fn has_survived(
+        &self,
+        (id, v): (VersionId, &Version),
+        counter: u64,
+        counter_of: &dyn Fn(BlockNo) -> u64,
+    ) -> bool {
         let len = self.refused.get(&id).copied().unwrap_or(v.len);
-        len > 0 && Extent { start: v.block, len }.blocks().all(|block| counter_of(block) >= counter)
+        len > 0
+            && Extent {
+                start: v.block,
+                len,
+            }
+            .blocks()
+            .all(|block| counter_of(block) >= counter)
     }
 }

@@ -1,8 +1,10 @@
 //! Keeps the file locks of a node that was declared dead, until its return decides about them.
 //!
 //! Invariants:
-//! - Processes see the parked locks as theirs, and can release them. No master learns of one before the return asks for it.
-//! - All other requests wait for the end of the return. Otherwise one of them could win a parked lock.
+//! - Processes see the parked locks as theirs, and can release them. No master learns of one before
+//!   the return asks for it.
+//! - All other requests wait for the end of the return. Otherwise one of them could win a parked
+//!   lock.
 //! - Locks on anything but a file are never parked, so a service loses its resource group at once.
 
 use super::{LockClient, LockOutput, MasterOf, Pending};
@@ -17,7 +19,8 @@ pub(super) struct Parked {
     /// The last epoch in which the node has held the locks.
     epoch: Epoch,
     pub(super) locks: BTreeMap<LockTarget, LockTable<LockOwner>>,
-    /// All locks at the departure. They may have guarded unwritten changes, even if their processes have ended since.
+    /// All locks at the departure. They may have guarded unwritten changes, even if their processes
+    /// have ended since.
     departed: BTreeSet<(LockTarget, LockKind)>,
     /// The ranges that have left `locks`. The return may have taken them again before that.
     released: Vec<(LockTarget, u64, LockRange)>,
@@ -32,7 +35,11 @@ impl Parked {
             return false;
         }
         if let Some(table) = self.locks.get_mut(&p.target)
-            && let Some(owner) = table.held().iter().map(|lock| lock.owner).find(|owner| owner.id == p.owner)
+            && let Some(owner) = table
+                .held()
+                .iter()
+                .map(|lock| lock.owner)
+                .find(|owner| owner.id == p.owner)
             && table.unlock(&owner, p.range)
         {
             self.released.push((p.target, p.owner, p.range));
@@ -45,7 +52,8 @@ impl Parked {
 }
 
 impl LockClient {
-    /// From now on the client parks its locks when it departs. The caller must then call `unpark` after each return.
+    /// From now on the client parks its locks when it departs. The caller must then call `unpark`
+    /// after each return.
     pub fn enable_parking(&mut self) {
         self.parks = true;
     }
@@ -59,9 +67,17 @@ impl LockClient {
         if self.parked.is_none() {
             let mut locks = self.relied_on();
             locks.retain(|target, _| is_file(target));
-            let departed =
-                locks.iter().flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.kind))).collect();
-            self.parked = Some(Parked { epoch: self.epoch, locks, departed, released: Vec::new(), waiting: BTreeMap::new() });
+            let departed = locks
+                .iter()
+                .flat_map(|(target, table)| table.held().iter().map(|lock| (*target, lock.kind)))
+                .collect();
+            self.parked = Some(Parked {
+                epoch: self.epoch,
+                locks,
+                departed,
+                released: Vec::new(),
+                waiting: BTreeMap::new(),
+            });
         }
         self.held.retain(|target, _| !is_file(target));
         self.lose(out);
@@ -72,17 +88,28 @@ impl LockClient {
 
     /// The last epoch in which the node has held its parked locks, with all that it had then.
     pub fn departure(&self) -> Option<(Epoch, &BTreeSet<(LockTarget, LockKind)>)> {
-        self.parked.as_ref().map(|parked| (parked.epoch, &parked.departed))
+        self.parked
+            .as_ref()
+            .map(|parked| (parked.epoch, &parked.departed))
     }
 
     /// Gives up the parked locks on some objects.
     pub fn lose_parked(&mut self, is_lost: &dyn Fn(ObjectId) -> bool, out: &mut Vec<LockOutput>) {
-        let Some(parked) = &mut self.parked else { return };
+        let Some(parked) = &mut self.parked else {
+            return;
+        };
         let mut lost = BTreeSet::new();
         let tables: BTreeMap<_, _>;
-        (tables, parked.locks) = std::mem::take(&mut parked.locks).into_iter().partition(|(target, _)| is_lost(target.object));
+        (tables, parked.locks) = std::mem::take(&mut parked.locks)
+            .into_iter()
+            .partition(|(target, _)| is_lost(target.object));
         for (target, table) in tables {
-            parked.released.extend(table.held().iter().map(|lock| (target, lock.owner.id, lock.range)));
+            parked.released.extend(
+                table
+                    .held()
+                    .iter()
+                    .map(|lock| (target, lock.owner.id, lock.range)),
+            );
             lost.insert(target.object);
         }
         if !lost.is_empty() {
@@ -90,10 +117,18 @@ impl LockClient {
         }
     }
 
-    /// Ends the return, in which this incarnation has taken all parked locks again. Does nothing if the node has departed since.
-    pub fn unpark(&mut self, incarnation: Incarnation, master_of: MasterOf<'_>, out: &mut Vec<LockOutput>) {
+    /// Ends the return, in which this incarnation has taken all parked locks again. Does nothing if
+    /// the node has departed since.
+    pub fn unpark(
+        &mut self,
+        incarnation: Incarnation,
+        master_of: MasterOf<'_>,
+        out: &mut Vec<LockOutput>,
+    ) {
         let is_current = incarnation == self.incarnation && !self.members.is_empty();
-        let Some(parked) = self.parked.take_if(|_| is_current) else { return };
+        let Some(parked) = self.parked.take_if(|_| is_current) else {
+            return;
+        };
         for (target, owner, range) in parked.released {
             self.ask_master(target, owner, range, LockRequest::Unlock, master_of, out);
         }
@@ -104,7 +139,12 @@ impl LockClient {
 
     /// Cancels a request that waits for the end of the return. Returns whether there was one.
     pub(super) fn cancel_parked(&mut self, ticket: u64, out: &mut Vec<LockOutput>) -> bool {
-        let waiting = self.parked.as_mut().and_then(|parked| parked.waiting.remove(&ticket));
-        waiting.map(|_| out.push(LockOutput::Answered(ticket, LockAnswer::Cancelled))).is_some()
+        let waiting = self
+            .parked
+            .as_mut()
+            .and_then(|parked| parked.waiting.remove(&ticket));
+        waiting
+            .map(|_| out.push(LockOutput::Answered(ticket, LockAnswer::Cancelled)))
+            .is_some()
     }
 }

@@ -1,7 +1,8 @@
 //! `FakeMirrors`: mirrors in memory for several nodes.
 //!
-//! Writes take a random time, and so do their acknowledgements, which may overtake each other. A node's groups for one
-//! mirror become durable in order. If a node dies, a prefix of what it has submitted is durable.
+//! Writes take a random time, and so do their acknowledgements, which may overtake each other. A
+//! node's groups for one mirror become durable in order. If a node dies, a prefix of what it has
+//! submitted is durable.
 //!
 //! It also checks the layer above: versions of a block only grow.
 
@@ -11,7 +12,8 @@ use bytes::Bytes;
 use cluster::testing::Rng;
 use cluster::{BLOCK_SIZE, BlockNo, BoxFuture, Incarnation, MirrorId, NodeId, VecMap};
 use mirror::{
-    BlockRead, Completion, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag, Version, WriteGroup,
+    BlockRead, Completion, MirrorError, Mirrors, Ownership, REGION_BLOCKS, RegionFree, Space, Tag,
+    Version, WriteGroup,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -50,7 +52,8 @@ struct Store {
     refuse: bool,
     /// A mirror that does not reply.
     silent: Option<MirrorId>,
-    /// Whether the reads of regions hang. They need all copies of a mirror, so one hung disk is enough for that.
+    /// Whether the reads of regions hang. They need all copies of a mirror, so one hung disk is
+    /// enough for that.
     hangs_regions: bool,
 }
 
@@ -86,10 +89,15 @@ impl FakeStore {
         s.next += 1;
         let life = s.next;
         s.lives.insert(node, life);
-        Arc::new(FakeMirrors { store: self.clone(), node, life })
+        Arc::new(FakeMirrors {
+            store: self.clone(),
+            node,
+            life,
+        })
     }
 
-    /// Ends the incarnation of a node. A prefix of what it has submitted to each mirror becomes durable.
+    /// Ends the incarnation of a node. A prefix of what it has submitted to each mirror becomes
+    /// durable.
     pub(crate) fn kill(&self, node: NodeId) {
         let mut s = self.0.lock();
         s.lives.remove(&node);
@@ -109,7 +117,12 @@ impl FakeStore {
     /// Like `kill`, but all that the node has submitted becomes durable.
     pub(crate) fn kill_after_writes(&self, node: NodeId) {
         let mut s = self.0.lock();
-        while let Some(key) = s.queues.iter().find(|(key, groups)| key.0 == node && !groups.is_empty()).map(|(key, _)| *key) {
+        while let Some(key) = s
+            .queues
+            .iter()
+            .find(|(key, groups)| key.0 == node && !groups.is_empty())
+            .map(|(key, _)| *key)
+        {
             s.apply_first(key);
         }
         drop(s);
@@ -117,7 +130,12 @@ impl FakeStore {
     }
 
     pub(crate) fn show_completion(&self, witness: NodeId, completion: Completion) {
-        self.0.lock().completions.entry(witness).or_default().push(completion);
+        self.0
+            .lock()
+            .completions
+            .entry(witness)
+            .or_default()
+            .push(completion);
     }
 
     /// Lets the node write again, as if the cluster had readmitted it.
@@ -146,11 +164,21 @@ impl FakeStore {
     }
 
     pub(crate) fn peek(&self, block: BlockNo) -> Option<(Bytes, Tag)> {
-        self.0.lock().blocks.get(&block).map(|b| (b.data.clone(), b.tag))
+        self.0
+            .lock()
+            .blocks
+            .get(&block)
+            .map(|b| (b.data.clone(), b.tag))
     }
 
     pub(crate) fn allocated(&self) -> Vec<BlockNo> {
-        self.0.lock().blocks.iter().filter(|(_, b)| b.tag.kind != mirror::Kind::Free).map(|(b, _)| *b).collect()
+        self.0
+            .lock()
+            .blocks
+            .iter()
+            .filter(|(_, b)| b.tag.kind != mirror::Kind::Free)
+            .map(|(b, _)| *b)
+            .collect()
     }
 
     pub(crate) fn reads(&self) -> u64 {
@@ -168,10 +196,23 @@ impl FakeStore {
 
 impl Store {
     fn apply_first(&mut self, key: (NodeId, u64, MirrorId)) {
-        let Some((_, version, group)) = self.queues.get_mut(&key).and_then(VecDeque::pop_front) else { return };
+        let Some((_, version, group)) = self.queues.get_mut(&key).and_then(VecDeque::pop_front)
+        else {
+            return;
+        };
         let singles = |w: mirror::BlockWrite| {
-            let blocks = crate::Extent { start: w.block, len: w.len }.blocks().zip(0..);
-            blocks.map(move |(block, n)| mirror::BlockWrite { block, len: 1, tag: w.tag.nth(n), data: w.data.clone() })
+            let blocks = crate::Extent {
+                start: w.block,
+                len: w.len,
+            }
+            .blocks()
+            .zip(0..);
+            blocks.map(move |(block, n)| mirror::BlockWrite {
+                block,
+                len: 1,
+                tag: w.tag.nth(n),
+                data: w.data.clone(),
+            })
         };
         for w in group.writes.into_iter().flat_map(singles) {
             let data = w.data.unwrap_or_else(|| Bytes::from(vec![0; BLOCK_SIZE]));
@@ -185,13 +226,25 @@ impl Store {
                     old.writer
                 );
             }
-            self.blocks.insert(w.block, Stored { data, tag: w.tag, version, writer: key.0 });
+            self.blocks.insert(
+                w.block,
+                Stored {
+                    data,
+                    tag: w.tag,
+                    version,
+                    writer: key.0,
+                },
+            );
         }
     }
 
     /// Advances a node's clock, because every reply of a disk carries the disk's clock.
     fn witness_all(&mut self, node: NodeId, blocks: impl Iterator<Item = BlockNo>) {
-        let max = blocks.filter_map(|b| self.blocks.get(&b)).map(|b| b.version).max().unwrap_or(0);
+        let max = blocks
+            .filter_map(|b| self.blocks.get(&b))
+            .map(|b| b.version)
+            .max()
+            .unwrap_or(0);
         let clock = self.clocks.entry(node).or_default();
         *clock = max.max(*clock);
     }
@@ -213,7 +266,11 @@ impl FakeMirrors {
 
     fn alive(&self) -> Result<(), MirrorError> {
         let alive = self.store.0.lock().lives.get(&self.node) == Some(&self.life);
-        if alive { Ok(()) } else { Err(MirrorError::Fenced { counter: 0 }) }
+        if alive {
+            Ok(())
+        } else {
+            Err(MirrorError::Fenced { counter: 0 })
+        }
     }
 }
 
@@ -240,7 +297,10 @@ impl Mirrors for FakeMirrors {
             s.next += 1;
             s.groups += 1;
             let n = s.next;
-            s.queues.entry(key).or_default().push_back((n, counter, group));
+            s.queues
+                .entry(key)
+                .or_default()
+                .push_back((n, counter, group));
             n
         };
         let (delay, back) = (self.delay(), self.delay());
@@ -250,15 +310,25 @@ impl Mirrors for FakeMirrors {
             tokio::time::sleep(delay).await;
             let version = {
                 let mut s = store.0.lock();
-                if s.lives.get(&node) != Some(&life) || s.deaths.get(&node).is_some_and(|death| number < *death) {
+                if s.lives.get(&node) != Some(&life)
+                    || s.deaths.get(&node).is_some_and(|death| number < *death)
+                {
                     return Err(MirrorError::Fenced { counter });
                 }
                 if s.refuse {
                     let block = BlockNo::new(mirror, 0);
-                    s.queues.entry(key).or_default().retain(|(n, ..)| *n != number);
+                    s.queues
+                        .entry(key)
+                        .or_default()
+                        .retain(|(n, ..)| *n != number);
                     return Err(MirrorError::NoSuchBlock { block });
                 }
-                while s.queues.get(&key).and_then(VecDeque::front).is_some_and(|(n, ..)| *n <= number) {
+                while s
+                    .queues
+                    .get(&key)
+                    .and_then(VecDeque::front)
+                    .is_some_and(|(n, ..)| *n <= number)
+                {
                     s.apply_first(key);
                 }
                 Version(counter.into())
@@ -268,18 +338,36 @@ impl Mirrors for FakeMirrors {
         })
     }
 
-    fn refused(&self, mirror: MirrorId, claims: Vec<Ownership>) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
+    fn refused(
+        &self,
+        mirror: MirrorId,
+        claims: Vec<Ownership>,
+    ) -> BoxFuture<'static, Result<BTreeSet<u32>, MirrorError>> {
         let (store, delay) = (self.store.clone(), self.delay());
         Box::pin(async move {
             store.answers(mirror).await;
             tokio::time::sleep(delay).await;
             let s = store.0.lock();
-            let owner_of = |index| s.blocks.get(&BlockNo::new(mirror, index)).map(|block| block.tag.owner);
-            Ok(claims.iter().flat_map(|claim| claim.indexes().filter(|index| owner_of(*index) != Some(claim.owner))).collect())
+            let owner_of = |index| {
+                s.blocks
+                    .get(&BlockNo::new(mirror, index))
+                    .map(|block| block.tag.owner)
+            };
+            Ok(claims
+                .iter()
+                .flat_map(|claim| {
+                    claim
+                        .indexes()
+                        .filter(|index| owner_of(*index) != Some(claim.owner))
+                })
+                .collect())
         })
     }
 
-    fn read(&self, blocks: Vec<BlockNo>) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
+    fn read(
+        &self,
+        blocks: Vec<BlockNo>,
+    ) -> BoxFuture<'static, Result<Vec<BlockRead>, MirrorError>> {
         let delay = self.delay();
         let (store, node) = (self.store.clone(), self.node);
         let alive = self.alive();
@@ -289,35 +377,62 @@ impl Mirrors for FakeMirrors {
             let mut s = store.0.lock();
             s.reads += blocks.len() as u64;
             s.witness_all(node, blocks.iter().copied());
-            let none = Stored { data: Bytes::from(vec![0; BLOCK_SIZE]), tag: Tag::default(), version: 0, writer: NodeId(0) };
+            let none = Stored {
+                data: Bytes::from(vec![0; BLOCK_SIZE]),
+                tag: Tag::default(),
+                version: 0,
+                writer: NodeId(0),
+            };
             let mut out = Vec::new();
             for block in blocks {
                 if s.sizes.get(&block.mirror).is_none_or(|n| block.index >= *n) {
                     return Err(MirrorError::NoSuchBlock { block });
                 }
                 let b = s.blocks.get(&block).unwrap_or(&none).clone();
-                out.push(BlockRead { data: b.data, tag: b.tag, version: Version(b.version.into()) });
+                out.push(BlockRead {
+                    data: b.data,
+                    tag: b.tag,
+                    version: Version(b.version.into()),
+                });
             }
             Ok(out)
         })
     }
 
-    fn tags(&self, first: BlockNo, count: u32) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
+    fn tags(
+        &self,
+        first: BlockNo,
+        count: u32,
+    ) -> BoxFuture<'static, Result<Vec<(Tag, Version)>, MirrorError>> {
         let store = self.store.clone();
         Box::pin(async move {
             let s = store.0.lock();
             let block = |i| BlockNo::new(first.mirror, first.index + i);
             Ok((0..count)
-                .map(|i| s.blocks.get(&block(i)).map_or((Tag::default(), Version(0)), |b| (b.tag, Version(b.version.into()))))
+                .map(|i| {
+                    s.blocks
+                        .get(&block(i))
+                        .map_or((Tag::default(), Version(0)), |b| {
+                            (b.tag, Version(b.version.into()))
+                        })
+                })
                 .collect())
         })
     }
 
-    fn compare(&self, _first: BlockNo, _count: u32) -> BoxFuture<'static, Result<bool, MirrorError>> {
+    fn compare(
+        &self,
+        _first: BlockNo,
+        _count: u32,
+    ) -> BoxFuture<'static, Result<bool, MirrorError>> {
         Box::pin(std::future::ready(Ok(true)))
     }
 
-    fn region_free(&self, mirror: MirrorId, region: u32) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
+    fn region_free(
+        &self,
+        mirror: MirrorId,
+        region: u32,
+    ) -> BoxFuture<'static, Result<RegionFree, MirrorError>> {
         let delay = self.delay();
         let (store, node) = (self.store.clone(), self.node);
         Box::pin(async move {
@@ -332,11 +447,18 @@ impl Mirrors for FakeMirrors {
                 let mut words = vec![0u64; (REGION_BLOCKS / 64) as usize];
                 for i in 0..REGION_BLOCKS {
                     let block = BlockNo::new(mirror, region * REGION_BLOCKS + i);
-                    if block.index < size && s.blocks.get(&block).is_none_or(|b| b.tag.kind == mirror::Kind::Free) {
+                    if block.index < size
+                        && s.blocks
+                            .get(&block)
+                            .is_none_or(|b| b.tag.kind == mirror::Kind::Free)
+                    {
                         words[(i / 64) as usize] |= 1 << (i % 64);
                     }
                 }
-                s.witness_all(node, (0..REGION_BLOCKS).map(|i| BlockNo::new(mirror, region * REGION_BLOCKS + i)));
+                s.witness_all(
+                    node,
+                    (0..REGION_BLOCKS).map(|i| BlockNo::new(mirror, region * REGION_BLOCKS + i)),
+                );
                 words
             };
             tokio::time::sleep(delay).await;
@@ -350,8 +472,9 @@ impl Mirrors for FakeMirrors {
             store.answers(mirror).await;
             let mut s = store.0.lock();
             let size = s.sizes.get(&mirror).copied().unwrap_or(0);
-            let mut free: Vec<u32> =
-                (0..size.div_ceil(REGION_BLOCKS)).map(|r| (size - r * REGION_BLOCKS).min(REGION_BLOCKS)).collect();
+            let mut free: Vec<u32> = (0..size.div_ceil(REGION_BLOCKS))
+                .map(|r| (size - r * REGION_BLOCKS).min(REGION_BLOCKS))
+                .collect();
             for (b, v) in &s.blocks {
                 if b.mirror == mirror && v.tag.kind != mirror::Kind::Free {
                     free[(b.index / REGION_BLOCKS) as usize] -= 1;
@@ -364,7 +487,13 @@ impl Mirrors for FakeMirrors {
     }
 
     fn completions(&self, _: NodeId) -> Vec<Completion> {
-        self.store.0.lock().completions.get(&self.node).cloned().unwrap_or_default()
+        self.store
+            .0
+            .lock()
+            .completions
+            .get(&self.node)
+            .cloned()
+            .unwrap_or_default()
     }
 
     fn witness(&self, seen: u64) -> u64 {
@@ -375,6 +504,12 @@ impl Mirrors for FakeMirrors {
     }
 
     fn clock(&self) -> u64 {
-        self.store.0.lock().clocks.get(&self.node).copied().unwrap_or(0)
+        self.store
+            .0
+            .lock()
+            .clocks
+            .get(&self.node)
+            .copied()
+            .unwrap_or(0)
     }
 }

@@ -5,7 +5,8 @@
 pub(crate) mod fake;
 
 use crate::{
-    After, Content, Disk, Kind, Mode, ObjectId, Operation, Options, PulsarDisk, Sld, Tag, Upcalls, Use, Write, WriteClass,
+    After, Content, Disk, Kind, Mode, ObjectId, Operation, Options, PulsarDisk, Sld, Tag, Upcalls,
+    Use, Write, WriteClass,
 };
 use bytes::Bytes;
 use cluster::config::{Applied, Command, Level, MemberState};
@@ -68,7 +69,13 @@ impl World {
         let disk = sld.disk(FsId(1));
         let told = Arc::new(Told::default());
         disk.set_upcalls(told.clone());
-        TestNode { cluster, mirrors, sld, disk, told }
+        TestNode {
+            cluster,
+            mirrors,
+            sld,
+            disk,
+            told,
+        }
     }
 
     pub(crate) async fn new(count: u32, blocks: u32, seed: u64) -> World {
@@ -79,12 +86,30 @@ impl World {
         Self::at(Level::OWN, count, blocks, seed, options).await
     }
 
-    pub(crate) async fn at(level: Level, count: u32, blocks: u32, seed: u64, options: Options) -> World {
+    pub(crate) async fn at(
+        level: Level,
+        count: u32,
+        blocks: u32,
+        seed: u64,
+        options: Options,
+    ) -> World {
         let net = SimNet::new(seed);
-        let group = FixedGroup::new(&net, Config { level, ..test_config(count, 2.min(count), blocks) });
+        let group = FixedGroup::new(
+            &net,
+            Config {
+                level,
+                ..test_config(count, 2.min(count), blocks)
+            },
+        );
         group.set_auto(&[Layer::Mirror, Layer::Fs]);
         let store = FakeStore::new(count, blocks, seed, 2000);
-        let mut world = World { net, group, store, nodes: Vec::new(), options };
+        let mut world = World {
+            net,
+            group,
+            store,
+            nodes: Vec::new(),
+            options,
+        };
         let clusters: Vec<_> = (1..=count).map(|n| world.group.node(NodeId(n))).collect();
         for c in clusters {
             let node = world.start(c);
@@ -107,10 +132,16 @@ impl World {
     /// Brings all copies up to date.
     pub(crate) async fn synced(&self) {
         let config = self.group.config();
-        let members = config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(|member| (*id, member)));
+        let members = config
+            .mirrors
+            .iter()
+            .flat_map(|(id, mirror)| mirror.members.iter().map(|member| (*id, member)));
         let behind = members.filter(|(_, member)| member.state != MemberState::InSync);
         let copies = behind.map(|(id, member)| (id, member.disk)).collect();
-        let applied = self.group.apply(&Command::MembersSynced { copies, epoch: config.epoch });
+        let applied = self.group.apply(&Command::MembersSynced {
+            copies,
+            epoch: config.epoch,
+        });
         assert!(!matches!(applied, Applied::Refused(_)), "{applied:?}");
         self.recovered().await;
     }
@@ -163,13 +194,31 @@ pub(crate) fn inode(block: BlockNo) -> ObjectId {
 }
 
 pub(crate) fn write(object: ObjectId, block: BlockNo, fill: u64, after: Vec<After>) -> Write {
-    let ObjectId::Inode(owner) = object else { panic!("not an inode") };
-    let tag = Tag { kind: Kind::Inode, owner, offset: 0, birth: 1 };
-    Write { block, len: 1, object, content: Content::Data(page(fill)), tag, class: WriteClass::Metadata, after }
+    let ObjectId::Inode(owner) = object else {
+        panic!("not an inode")
+    };
+    let tag = Tag {
+        kind: Kind::Inode,
+        owner,
+        offset: 0,
+        birth: 1,
+    };
+    Write {
+        block,
+        len: 1,
+        object,
+        content: Content::Data(page(fill)),
+        tag,
+        class: WriteClass::Metadata,
+        after,
+    }
 }
 
 pub(crate) fn one(w: Write) -> Operation {
-    Operation { writes: vec![w], ..Operation::new() }
+    Operation {
+        writes: vec![w],
+        ..Operation::new()
+    }
 }
 
 /// Creates an object on a node, with a number in its block.

@@ -1,4 +1,5 @@
-//! Takes the holder into a new epoch: it asserts its tokens to the new masters, or loses all of them.
+//! Takes the holder into a new epoch: it asserts its tokens to the new masters, or loses all of
+//! them.
 
 use super::{Holder, Out, is_for_operations};
 use crate::api::ObjectId;
@@ -9,15 +10,25 @@ use cluster::{BlockNo, NodeId, VecMap};
 impl Holder {
     /// Begins a new epoch in which this node keeps what it holds.
     pub fn epoch(&mut self, membership: &Membership, history: &History, out: &mut Out) {
-        // Doubts from the previous epoch stay. Its masters may not have reported everything, but the current ones will.
-        if !self.doubts.is_empty() || membership.up.iter().any(|(n, life)| self.membership.up.get(n) != Some(life)) {
+        // Doubts from the previous epoch stay. Its masters may not have reported everything, but
+        // the current ones will.
+        if !self.doubts.is_empty()
+            || membership
+                .up
+                .iter()
+                .any(|(n, life)| self.membership.up.get(n) != Some(life))
+        {
             self.doubts = membership.up.keys().copied().collect();
         }
         self.membership = membership.clone();
         (self.carried, self.missed) = (None, None);
         self.unasserted = Some(history.clone());
-        let moved: Vec<ObjectId> =
-            self.objects.iter().filter(|(o, e)| e.asked.is_some() && history.moved(**o)).map(|(o, _)| *o).collect();
+        let moved: Vec<ObjectId> = self
+            .objects
+            .iter()
+            .filter(|(o, e)| e.asked.is_some() && history.moved(**o))
+            .map(|(o, _)| *o)
+            .collect();
         for object in moved {
             self.ask_again(object, out);
         }
@@ -28,13 +39,24 @@ impl Holder {
             && let Some(mode) = e.asked
         {
             let steal = e.steal;
-            self.send(object, Msg::Request { object, mode, steal }, out);
+            self.send(
+                object,
+                Msg::Request {
+                    object,
+                    mode,
+                    steal,
+                },
+                out,
+            );
         }
     }
 
-    /// Asserts to all masters this node's tokens on the objects that moved. Only requests about these objects were sent before.
+    /// Asserts to all masters this node's tokens on the objects that moved. Only requests about
+    /// these objects were sent before.
     pub fn reassert(&mut self, out: &mut Out) {
-        let Some(history) = self.unasserted.take() else { return };
+        let Some(history) = self.unasserted.take() else {
+            return;
+        };
         let masters: Vec<NodeId> = self.membership.up.keys().copied().collect();
         self.assert_to(&masters, &history, false, out);
     }
@@ -46,7 +68,12 @@ impl Holder {
         }
         self.assert_to(&[master], history, true, out);
         let is = |o: &ObjectId| self.membership.master(*o).map(|m| m.0) == Some(master);
-        let asked: Vec<ObjectId> = self.objects.iter().filter(|(o, e)| e.asked.is_some() && is(o)).map(|(o, _)| *o).collect();
+        let asked: Vec<ObjectId> = self
+            .objects
+            .iter()
+            .filter(|(o, e)| e.asked.is_some() && is(o))
+            .map(|(o, _)| *o)
+            .collect();
         for object in asked {
             self.ask_again(object, out);
         }
@@ -61,15 +88,27 @@ impl Holder {
             reserved: Vec<BlockNo>,
         }
         let membership = &self.membership;
-        let concerned = |o| membership.master(o).map(|m| m.0).filter(|m| masters.contains(m) && (full || history.moved(o)));
+        let concerned = |o| {
+            membership
+                .master(o)
+                .map(|m| m.0)
+                .filter(|m| masters.contains(m) && (full || history.moved(o)))
+        };
         let mut concerned = by_region(concerned);
-        let mut all: VecMap<NodeId, Parts> = masters.iter().map(|master| (*master, Parts::default())).collect();
+        let mut all: VecMap<NodeId, Parts> = masters
+            .iter()
+            .map(|master| (*master, Parts::default()))
+            .collect();
         for (object, e) in &mut self.objects {
             if let Some(mode) = e.held
                 && let Some(parts) = concerned(*object).and_then(|master| all.get_mut(&master))
             {
                 e.untold = false;
-                parts.tokens.push(Asserted { object: *object, mode, seq: e.seq });
+                parts.tokens.push(Asserted {
+                    object: *object,
+                    mode,
+                    seq: e.seq,
+                });
             }
         }
         for object in &self.opens {
@@ -78,12 +117,27 @@ impl Holder {
             }
         }
         for block in &self.reserved {
-            if let Some(parts) = concerned(region_of(*block)).and_then(|master| all.get_mut(&master)) {
+            if let Some(parts) =
+                concerned(region_of(*block)).and_then(|master| all.get_mut(&master))
+            {
                 parts.reserved.push(*block);
             }
         }
-        for (master, Parts { tokens, opens, reserved }) in all {
-            let parts = tokens.len().div_ceil(PART).max(opens.len().div_ceil(PART)).max(reserved.len().div_ceil(PART)).max(1);
+        for (
+            master,
+            Parts {
+                tokens,
+                opens,
+                reserved,
+            },
+        ) in all
+        {
+            let parts = tokens
+                .len()
+                .div_ceil(PART)
+                .max(opens.len().div_ceil(PART))
+                .max(reserved.len().div_ceil(PART))
+                .max(1);
             let range_of = |n: usize, part: usize| (part * PART).min(n)..((part + 1) * PART).min(n);
             for part in 0..parts {
                 let msg = Msg::Reassert {
@@ -99,13 +153,18 @@ impl Holder {
         }
     }
 
-    /// Drops all tokens, because the node was declared dead. Waiting operations must ask again. Operations that still run must
-    /// end before another one is admitted. The node's files are still open, and the node asserts them when the cluster readmits
-    /// it.
+    /// Drops all tokens, because the node was declared dead. Waiting operations must ask again.
+    /// Operations that still run must end before another one is admitted. The node's files are
+    /// still open, and the node asserts them when the cluster readmits it.
     pub fn reset(&mut self) {
         self.generation += 1;
-        let used = self.objects.iter().filter(|(object, _)| is_for_operations(**object));
-        let users: u64 = used.map(|(_, e)| u64::from(e.readers) + u64::from(e.writer)).sum();
+        let used = self
+            .objects
+            .iter()
+            .filter(|(object, _)| is_for_operations(**object));
+        let users: u64 = used
+            .map(|(_, e)| u64::from(e.readers) + u64::from(e.writer))
+            .sum();
         self.zombies += users;
         self.objects.clear();
         self.reserved.clear();
@@ -113,7 +172,8 @@ impl Holder {
         self.waits = super::Waits::default();
         self.written = Written::default();
         self.held_count = 0;
-        // This node cannot know which nodes join while it is away. So it will treat all of them as new.
+        // This node cannot know which nodes join while it is away. So it will treat all of them as
+        // new.
         self.membership = Membership::default();
         self.doubts.clear();
         self.unasserted = Some(History::default());

@@ -6,7 +6,10 @@ use cluster::{Epoch, Incarnation};
 #[test]
 fn wanted_inodes_are_never_forgotten() {
     let (master, wanted, other) = (NodeId(1), ObjectId::Inode(7), ObjectId::Inode(8));
-    let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
+    let membership = Membership {
+        epoch: Epoch(1),
+        up: [(master, Incarnation(1))].into(),
+    };
     let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
     history.push(membership.clone());
     holder.epoch(&membership, &history, &mut out);
@@ -22,8 +25,13 @@ fn wanted_inodes_are_never_forgotten() {
 #[test]
 fn tokens_asked_ahead_need_no_wait() {
     let master = NodeId(1);
-    let wants: Vec<_> = (7..9).map(|index| (ObjectId::Inode(index), Mode::Shared)).collect();
-    let membership = Membership { epoch: Epoch(1), up: [(master, Incarnation(1))].into() };
+    let wants: Vec<_> = (7..9)
+        .map(|index| (ObjectId::Inode(index), Mode::Shared))
+        .collect();
+    let membership = Membership {
+        epoch: Epoch(1),
+        up: [(master, Incarnation(1))].into(),
+    };
     let mut history = History::default();
     history.push(membership.clone());
     let (mut holder, mut out) = (Holder::new(10), Out::default());
@@ -34,15 +42,38 @@ fn tokens_asked_ahead_need_no_wait() {
     holder.ask_ahead(&wants, &mut out);
     assert_eq!(out.sends.len(), 2, "one request for each");
     for (object, mode) in &wants {
-        let grant = Msg::Grant { object: *object, mode: *mode, seq: 1, open_elsewhere: false, busy: Vec::new() };
+        let grant = Msg::Grant {
+            object: *object,
+            mode: *mode,
+            seq: 1,
+            open_elsewhere: false,
+            busy: Vec::new(),
+        };
         holder.receive(master, grant, &mut out);
         holder.check_invariants();
     }
     assert!(holder.try_acquire(&wants) && out.events.is_empty());
     // The holder releases an idle token as soon as another node wants it.
-    wants.iter().for_each(|(object, mode)| holder.done(0, *object, *mode, &mut out));
-    holder.receive(master, Msg::Revoke { object: wants[0].0, seq: 1, keep: None }, &mut out);
-    assert_eq!(out.events, [Event::Revoke { object: wants[0].0, keep: None, generation: 0 }]);
+    wants
+        .iter()
+        .for_each(|(object, mode)| holder.done(0, *object, *mode, &mut out));
+    holder.receive(
+        master,
+        Msg::Revoke {
+            object: wants[0].0,
+            seq: 1,
+            keep: None,
+        },
+        &mut out,
+    );
+    assert_eq!(
+        out.events,
+        [Event::Revoke {
+            object: wants[0].0,
+            keep: None,
+            generation: 0
+        }]
+    );
 }
 
 #[test]
@@ -51,7 +82,10 @@ fn a_stricter_revoke_needs_a_second_flush() {
     let mut holder = Holder::new(10);
     let mut history = History::default();
     let mut enter = |holder: &mut Holder, epoch| {
-        let membership = Membership { epoch: Epoch(epoch), up: [(master, Incarnation(epoch))].into() };
+        let membership = Membership {
+            epoch: Epoch(epoch),
+            up: [(master, Incarnation(epoch))].into(),
+        };
         history.push(membership.clone());
         let mut out = Out::default();
         holder.epoch(&membership, &history, &mut out);
@@ -64,19 +98,64 @@ fn a_stricter_revoke_needs_a_second_flush() {
         out.events
     };
     enter(&mut holder, 1);
-    let grant = Msg::Grant { object, mode: Mode::Exclusive, seq: 7, open_elsewhere: false, busy: Vec::new() };
+    let grant = Msg::Grant {
+        object,
+        mode: Mode::Exclusive,
+        seq: 7,
+        open_elsewhere: false,
+        busy: Vec::new(),
+    };
     assert_eq!(receive(&mut holder, grant), []);
-    let event = |keep| [Event::Revoke { object, keep, generation: 0 }];
+    let event = |keep| {
+        [Event::Revoke {
+            object,
+            keep,
+            generation: 0,
+        }]
+    };
     let shared = Some(Mode::Shared);
-    assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: shared }), event(shared));
+    assert_eq!(
+        receive(
+            &mut holder,
+            Msg::Revoke {
+                object,
+                seq: 7,
+                keep: shared
+            }
+        ),
+        event(shared)
+    );
     enter(&mut holder, 2);
-    assert_eq!(receive(&mut holder, Msg::Revoke { object, seq: 7, keep: None }), [], "the shell is still flushing");
+    assert_eq!(
+        receive(
+            &mut holder,
+            Msg::Revoke {
+                object,
+                seq: 7,
+                keep: None
+            }
+        ),
+        [],
+        "the shell is still flushing"
+    );
     let mut out = Out::default();
     holder.flushed(0, object, Vec::new(), &mut out);
     assert!(out.events == event(None) && out.sends.is_empty(), "{out:?}");
     holder.flushed(0, object, Vec::new(), &mut out);
-    let released = |msg: &Msg| matches!(msg, Msg::Release { seq: 7, keep: None, .. });
-    assert!(out.sends.len() == 1 && released(&out.sends[0].1) && holder.held(object).is_none(), "{out:?}");
+    let released = |msg: &Msg| {
+        matches!(
+            msg,
+            Msg::Release {
+                seq: 7,
+                keep: None,
+                ..
+            }
+        )
+    };
+    assert!(
+        out.sends.len() == 1 && released(&out.sends[0].1) && holder.held(object).is_none(),
+        "{out:?}"
+    );
 }
 
 const MASTER: NodeId = NodeId(1);
@@ -84,7 +163,10 @@ const FILE: ObjectId = ObjectId::Inode(7);
 
 /// A holder whose first operation has just got its token, and has ended.
 fn after_first_use(mode: Mode) -> Holder {
-    let membership = Membership { epoch: Epoch(1), up: [(MASTER, Incarnation(1))].into() };
+    let membership = Membership {
+        epoch: Epoch(1),
+        up: [(MASTER, Incarnation(1))].into(),
+    };
     let (mut holder, mut history, mut out) = (Holder::new(10), History::default(), Out::default());
     history.push(membership.clone());
     holder.epoch(&membership, &history, &mut out);
@@ -92,7 +174,17 @@ fn after_first_use(mode: Mode) -> Holder {
     holder.enable_time_slices(SliceTimes::default());
     holder.set_level(Level::SHARING);
     holder.wait(FILE, mode, &mut out);
-    holder.receive(MASTER, Msg::Grant { object: FILE, mode, seq: 1, open_elsewhere: false, busy: Vec::new() }, &mut out);
+    holder.receive(
+        MASTER,
+        Msg::Grant {
+            object: FILE,
+            mode,
+            seq: 1,
+            open_elsewhere: false,
+            busy: Vec::new(),
+        },
+        &mut out,
+    );
     holder.writes(FILE, true);
     holder.done(0, FILE, mode, &mut out);
     holder
@@ -101,26 +193,50 @@ fn after_first_use(mode: Mode) -> Holder {
 /// Counts the operations that a node runs after these messages, one in 0.1 ms.
 fn operations_in_slice(mode: Mode, messages: &[Msg]) -> usize {
     let (mut holder, mut out) = (after_first_use(mode), Out::default());
-    messages.iter().for_each(|msg| holder.receive(MASTER, msg.clone(), &mut out));
+    messages
+        .iter()
+        .for_each(|msg| holder.receive(MASTER, msg.clone(), &mut out));
     let runs = |tenths: &u64| {
         holder.pass_time(Instant(tenths * 100_000));
-        holder.try_acquire(&[(FILE, mode)]).then(|| holder.done(0, FILE, mode, &mut out)).is_some()
+        holder
+            .try_acquire(&[(FILE, mode)])
+            .then(|| holder.done(0, FILE, mode, &mut out))
+            .is_some()
     };
     (1..1000).take_while(runs).count()
 }
 
 #[test]
 fn busy_slices_end_sooner_for_a_reader() {
-    let (revoke, reader) = (Msg::Revoke { object: FILE, seq: 1, keep: None }, Msg::ReaderWaits { object: FILE, seq: 1 });
-    assert_eq!(operations_in_slice(Mode::Shared, std::slice::from_ref(&revoke)), 30);
-    assert_eq!(operations_in_slice(Mode::Exclusive, std::slice::from_ref(&revoke)), 80);
+    let (revoke, reader) = (
+        Msg::Revoke {
+            object: FILE,
+            seq: 1,
+            keep: None,
+        },
+        Msg::ReaderWaits {
+            object: FILE,
+            seq: 1,
+        },
+    );
+    assert_eq!(
+        operations_in_slice(Mode::Shared, std::slice::from_ref(&revoke)),
+        30
+    );
+    assert_eq!(
+        operations_in_slice(Mode::Exclusive, std::slice::from_ref(&revoke)),
+        80
+    );
     assert_eq!(operations_in_slice(Mode::Exclusive, &[revoke, reader]), 30);
 }
 
 #[test]
 fn writers_keep_slices_for_later_tokens() {
-    let (earlier, later, ms) = (ObjectId::Inode(6), ObjectId::Inode(8), |ms: u64| Instant(ms * 1_000_000));
-    // The columns: the mode of the time slice, the awaited token, when that comes, and when the slice ends.
+    let (earlier, later, ms) = (ObjectId::Inode(6), ObjectId::Inode(8), |ms: u64| {
+        Instant(ms * 1_000_000)
+    });
+    // The columns: the mode of the time slice, the awaited token, when that comes, and when the
+    // slice ends.
     let cases = [
         (Mode::Exclusive, later, Some(ms(2)), Instant(2_200_000)),
         (Mode::Exclusive, later, None, ms(8)),
@@ -130,25 +246,66 @@ fn writers_keep_slices_for_later_tokens() {
     for (mode, object, granted, end) in cases {
         let (mut holder, mut out) = (after_first_use(mode), Out::default());
         holder.wait(object, mode, &mut out);
-        holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: None }, &mut out);
+        holder.receive(
+            MASTER,
+            Msg::Revoke {
+                object: FILE,
+                seq: 1,
+                keep: None,
+            },
+            &mut out,
+        );
         if let Some(now) = granted {
             holder.pass_time(now);
-            holder.receive(MASTER, Msg::Grant { object, mode, seq: 2, open_elsewhere: false, busy: Vec::new() }, &mut out);
+            holder.receive(
+                MASTER,
+                Msg::Grant {
+                    object,
+                    mode,
+                    seq: 2,
+                    open_elsewhere: false,
+                    busy: Vec::new(),
+                },
+                &mut out,
+            );
         }
-        assert_eq!(out.events.last(), Some(&Event::TimeSlice { object: FILE, until: end }));
+        assert_eq!(
+            out.events.last(),
+            Some(&Event::TimeSlice {
+                object: FILE,
+                until: end
+            })
+        );
         holder.check_time_slice(FILE, end, &mut out);
-        assert_eq!(out.events.last(), Some(&Event::Revoke { object: FILE, keep: None, generation: 0 }));
+        assert_eq!(
+            out.events.last(),
+            Some(&Event::Revoke {
+                object: FILE,
+                keep: None,
+                generation: 0
+            })
+        );
     }
 }
 
 #[test]
 fn only_one_slow_operation_prolongs_a_slice() {
     let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
-    holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: None }, &mut out);
+    holder.receive(
+        MASTER,
+        Msg::Revoke {
+            object: FILE,
+            seq: 1,
+            keep: None,
+        },
+        &mut out,
+    );
     let runs = |tens: &u64| {
         let is_admitted = holder.try_acquire(&[(FILE, Mode::Exclusive)]);
         holder.pass_time(Instant(tens * 10_000_000));
-        is_admitted.then(|| holder.done(0, FILE, Mode::Exclusive, &mut out)).is_some()
+        is_admitted
+            .then(|| holder.done(0, FILE, Mode::Exclusive, &mut out))
+            .is_some()
     };
     assert_eq!((1..10).take_while(runs).count(), 2);
 }
@@ -158,13 +315,47 @@ fn only_readers_get_a_changed_token_whole() {
     for (has_reader, keep) in [(true, None), (false, Some(Mode::Shared))] {
         let (mut holder, mut out) = (after_first_use(Mode::Exclusive), Out::default());
         if has_reader {
-            holder.receive(MASTER, Msg::ReaderWaits { object: FILE, seq: 1 }, &mut out);
+            holder.receive(
+                MASTER,
+                Msg::ReaderWaits {
+                    object: FILE,
+                    seq: 1,
+                },
+                &mut out,
+            );
         }
-        holder.receive(MASTER, Msg::Revoke { object: FILE, seq: 1, keep: Some(Mode::Shared) }, &mut out);
+        holder.receive(
+            MASTER,
+            Msg::Revoke {
+                object: FILE,
+                seq: 1,
+                keep: Some(Mode::Shared),
+            },
+            &mut out,
+        );
         let until = Instant(200_000);
         holder.check_time_slice(FILE, until, &mut out);
-        assert_eq!(out.events, [Event::TimeSlice { object: FILE, until }, Event::Revoke { object: FILE, keep, generation: 0 }]);
+        assert_eq!(
+            out.events,
+            [
+                Event::TimeSlice {
+                    object: FILE,
+                    until
+                },
+                Event::Revoke {
+                    object: FILE,
+                    keep,
+                    generation: 0
+                }
+            ]
+        );
         holder.flushed(0, FILE, Vec::new(), &mut out);
-        assert_eq!((matches!(out.sends[..], [.., (_, Msg::Yield { .. })]), holder.held(FILE)), (has_reader, keep));
+        assert_eq!(
+            (
+                matches!(out.sends[..], [.., (_, Msg::Yield { .. })]),
+                holder.held(FILE)
+            ),
+            (has_reader, keep)
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! A disk that fails on demand. `baddisk IMAGE DIR` serves the file IMAGE as `DIR/disk.img`, and takes commands through
-//! `DIR/control`.
+//! A disk that fails on demand. `baddisk IMAGE DIR` serves the file IMAGE as `DIR/disk.img`, and
+//! takes commands through `DIR/control`.
 //!
 //! A command is one line (`echo hang > DIR/control`). Reading the file shows the active commands:
 //!
@@ -14,14 +14,15 @@
 //! | `lose SEED` | loses some of the blocks that were not flushed, as in a power failure now; SEED decides which ones |
 //! | `well` | cancels all commands |
 //!
-//! ERROR is EIO, ENOSPC or EDQUOT. One thread serves all calls on the disk in their order, like a disk with one head. The
-//! program ends when DIR is unmounted. It needs root and /dev/fuse.
+//! ERROR is EIO, ENOSPC or EDQUOT. One thread serves all calls on the disk in their order, like a
+//! disk with one head. The program ends when DIR is unmounted. It needs root and /dev/fuse.
 
 use clap::Parser;
 use cluster::testing::Rng;
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner, OpenFlags, ReplyAttr,
-    ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request, WriteFlags,
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
+    OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request,
+    WriteFlags,
 };
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
@@ -112,9 +113,18 @@ impl Orders {
 }
 
 fn fails(failing: &Failing, offset: u64, length: usize) -> Result<(), Errno> {
-    let Some((error, blocks)) = failing else { return Ok(()) };
+    let Some((error, blocks)) = failing else {
+        return Ok(());
+    };
     let (first, end) = (offset / BLOCK, (offset + length as u64).div_ceil(BLOCK));
-    if blocks.iter().any(|range| *range.start() < end && first <= *range.end()) { Err(*error) } else { Ok(()) }
+    if blocks
+        .iter()
+        .any(|range| *range.start() < end && first <= *range.end())
+    {
+        Err(*error)
+    } else {
+        Ok(())
+    }
 }
 
 /// The disk, owned by the thread that serves it.
@@ -131,7 +141,10 @@ impl Disk {
         let mut data = vec![0; ((end - first) * BLOCK) as usize];
         let mut have = 0;
         while have < data.len() {
-            match self.image.read_at(&mut data[have..], first * BLOCK + have as u64)? {
+            match self
+                .image
+                .read_at(&mut data[have..], first * BLOCK + have as u64)?
+            {
                 0 => break,
                 more => have += more,
             }
@@ -150,11 +163,13 @@ impl Disk {
         // Keep the other bytes of the first and the last block.
         let mut whole = self.read(first * BLOCK, ((end - first) * BLOCK) as usize)?;
         whole[skip..skip + data.len()].copy_from_slice(data);
-        self.fresh.extend((first..).zip(whole.chunks(BLOCK as usize).map(<[u8]>::to_vec)));
+        self.fresh
+            .extend((first..).zip(whole.chunks(BLOCK as usize).map(<[u8]>::to_vec)));
         Ok(())
     }
 
-    /// Simulates a power failure: a random part of the unflushed blocks has reached the disk anyway.
+    /// Simulates a power failure: a random part of the unflushed blocks has reached the disk
+    /// anyway.
     fn lose(&mut self, seed: u64) -> io::Result<()> {
         let mut chance = Rng::new(seed);
         self.fresh.retain(|_, _| chance.percent(50));
@@ -206,7 +221,13 @@ impl Server {
     }
 
     fn control(&self) -> String {
-        self.orders.0.lock().text.iter().map(|line| format!("{line}\n")).collect()
+        self.orders
+            .0
+            .lock()
+            .text
+            .iter()
+            .map(|line| format!("{line}\n"))
+            .collect()
     }
 
     fn queue(&self, job: impl FnOnce(&mut Disk, &Orders) + Send + 'static) {
@@ -275,11 +296,18 @@ impl Filesystem for Server {
         reply: ReplyData,
     ) {
         if ino == CONTROL {
-            return reply.data(self.control().as_bytes().get(offset as usize..).unwrap_or_default());
+            return reply.data(
+                self.control()
+                    .as_bytes()
+                    .get(offset as usize..)
+                    .unwrap_or_default(),
+            );
         }
         let size = u64::from(size).min(self.bytes.saturating_sub(offset)) as usize;
         self.queue(move |disk, orders| {
-            match fails(&orders.read, offset, size).and_then(|()| disk.read(offset, size).map_err(Errno::from)) {
+            match fails(&orders.read, offset, size)
+                .and_then(|()| disk.read(offset, size).map_err(Errno::from))
+            {
                 Ok(data) => reply.data(&data),
                 Err(error) => reply.error(error),
             }
@@ -300,7 +328,10 @@ impl Filesystem for Server {
     ) {
         if ino == CONTROL {
             let text = String::from_utf8_lossy(data).into_owned();
-            if let Some(seed) = text.strip_prefix("lose ").and_then(|seed| seed.trim().parse().ok()) {
+            if let Some(seed) = text
+                .strip_prefix("lose ")
+                .and_then(|seed| seed.trim().parse().ok())
+            {
                 let length = data.len() as u32;
                 // Run this after the calls that the disk has already accepted.
                 return self.queue(move |disk, _| match disk.lose(seed) {
@@ -311,14 +342,20 @@ impl Filesystem for Server {
             let (orders, changed) = &*self.orders;
             let understood = text.lines().all(|line| orders.lock().take(line).is_some());
             changed.notify_all();
-            return if understood { reply.written(data.len() as u32) } else { reply.error(Errno::EINVAL) };
+            return if understood {
+                reply.written(data.len() as u32)
+            } else {
+                reply.error(Errno::EINVAL)
+            };
         }
         let data = data.to_vec();
         if offset + data.len() as u64 > self.bytes {
             return reply.error(Errno::EFBIG);
         }
         self.queue(move |disk, orders| {
-            match fails(&orders.write, offset, data.len()).and_then(|()| disk.write(offset, &data).map_err(Errno::from)) {
+            match fails(&orders.write, offset, data.len())
+                .and_then(|()| disk.write(offset, &data).map_err(Errno::from))
+            {
                 Ok(()) => reply.written(data.len() as u32),
                 Err(error) => reply.error(error),
             }
@@ -347,7 +384,11 @@ impl Filesystem for Server {
 }
 
 /// Serves calls until there are no more.
-fn serve(mut disk: Disk, jobs: &mpsc::Receiver<Job>, shared: &(Mutex<Orders>, Condvar)) -> io::Result<()> {
+fn serve(
+    mut disk: Disk,
+    jobs: &mpsc::Receiver<Job>,
+    shared: &(Mutex<Orders>, Condvar),
+) -> io::Result<()> {
     while let Ok(job) = jobs.recv() {
         let mut orders = shared.0.lock();
         let pause = orders.slow;
@@ -359,7 +400,11 @@ fn serve(mut disk: Disk, jobs: &mpsc::Receiver<Job>, shared: &(Mutex<Orders>, Co
         shared.1.wait_while(&mut orders, |orders| orders.hang);
         job(&mut disk, &orders);
     }
-    if shared.0.lock().forget { Ok(()) } else { disk.flush() }
+    if shared.0.lock().forget {
+        Ok(())
+    } else {
+        disk.flush()
+    }
 }
 
 fn main() -> io::Result<()> {
@@ -370,13 +415,32 @@ fn main() -> io::Result<()> {
     let (jobs, queue) = mpsc::channel();
     let thread = std::thread::spawn({
         let orders = Arc::clone(&orders);
-        move || serve(Disk { image, fresh: BTreeMap::new() }, &queue, &orders)
+        move || {
+            serve(
+                Disk {
+                    image,
+                    fresh: BTreeMap::new(),
+                },
+                &queue,
+                &orders,
+            )
+        }
     });
     let mut config = fuser::Config::default();
     config.mount_options = vec![fuser::MountOption::FSName("baddisk".to_owned())];
-    fuser::mount(Server { bytes, orders: Arc::clone(&orders), jobs }, &args.dir, &config)?;
+    fuser::mount(
+        Server {
+            bytes,
+            orders: Arc::clone(&orders),
+            jobs,
+        },
+        &args.dir,
+        &config,
+    )?;
     // Calls that hang now would never return.
     orders.0.lock().hang = false;
     orders.1.notify_all();
-    thread.join().map_err(|_| io::Error::other("the disk's thread has failed"))?
+    thread
+        .join()
+        .map_err(|_| io::Error::other("the disk's thread has failed"))?
 }

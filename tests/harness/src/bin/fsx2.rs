@@ -1,9 +1,10 @@
-//! Changes and reads one file through several mounts, and compares it with a model in memory: `fsx2 DIR DIR… [--seed S]`. The
-//! directories must show the same tree. This is fsx for several mounts. The operations alternate at random between nodes, and
-//! between all ways to access a file: through the page cache, past it (O_DIRECT), and through mappings.
+//! Changes and reads one file through several mounts, and compares it with a model in memory:
+//! `fsx2 DIR DIR… [--seed S]`. The directories must show the same tree. This is fsx for several
+//! mounts. The operations alternate at random between nodes, and between all ways to access a file:
+//! through the page cache, past it (O_DIRECT), and through mappings.
 //!
-//! One seed decides everything. A failure shows the seed, the number of the operation, and the operations before it.
-//! `--seed S --ops N` reproduces it.
+//! One seed decides everything. A failure shows the seed, the number of the operation, and the
+//! operations before it. `--seed S --ops N` reproduces it.
 
 use clap::Parser;
 use cluster::testing::Rng;
@@ -135,17 +136,33 @@ fn choose(chance: &mut Chance, model: &[u8], max: usize) -> Op {
         1 => 4096 * (1 + chance.below(4)),
         _ => 1 + chance.below(40_000),
     };
-    let at = if chance.below(3) == 0 { at / 4096 * 4096 } else { at };
+    let at = if chance.below(3) == 0 {
+        at / 4096 * 4096
+    } else {
+        at
+    };
     let len = len.min(max - at).max(1);
     let within = chance.below(model.len());
-    let reads = [How::Cached, How::Cached, How::Direct, How::Written, How::Opened, How::Mapped, How::MappedBefore];
+    let reads = [
+        How::Cached,
+        How::Cached,
+        How::Direct,
+        How::Written,
+        How::Opened,
+        How::Mapped,
+        How::MappedBefore,
+    ];
     let writes = [How::Written, How::Written, How::Direct, How::Mapped];
     match chance.below(100) {
         0..40 => Op::Read(reads[chance.below(reads.len())], within, len),
         40..68 => {
             let how = writes[chance.below(writes.len())];
             // A mapping cannot extend a file.
-            let (at, len) = if matches!(how, How::Mapped) { (within, len.min(model.len() - within)) } else { (at, len) };
+            let (at, len) = if matches!(how, How::Mapped) {
+                (within, len.min(model.len() - within))
+            } else {
+                (at, len)
+            };
             Op::Write(how, at, len)
         }
         68..73 if model.len() < max => Op::Append(len.min(max - model.len())),
@@ -163,16 +180,24 @@ fn choose(chance: &mut Chance, model: &[u8], max: usize) -> Op {
 
 fn expect(what: &str, got: &[u8], right: &[u8]) -> Result<(), Wrong> {
     if got.len() != right.len() {
-        return Err(Wrong::Difference(format!("{what} returned {} bytes; expected {}", got.len(), right.len())));
+        return Err(Wrong::Difference(format!(
+            "{what} returned {} bytes; expected {}",
+            got.len(),
+            right.len()
+        )));
     }
     // This program is not optimised, so only a difference is worth a look at each byte.
-    match (got != right).then(|| got.iter().zip(right).position(|(a, b)| a != b)).flatten() {
+    match (got != right)
+        .then(|| got.iter().zip(right).position(|(a, b)| a != b))
+        .flatten()
+    {
         None => Ok(()),
         Some(at) => {
             let wrong = got.iter().zip(right).filter(|(a, b)| a != b).count();
             let (byte, instead) = (got[at], right[at]);
             Err(Wrong::Difference(format!(
-                "{what}: {wrong} wrong bytes, the first at +{at}: {byte:#04x} instead of {instead:#04x}"
+                "{what}: {wrong} wrong bytes, the first at +{at}: {byte:#04x} instead of \
+                 {instead:#04x}"
             )))
         }
     }
@@ -205,10 +230,14 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
                 How::Written => read_fully(&node.plain, at, len),
                 How::Opened => File::open(&node.path).and_then(|f| read_fully(&f, at, len)),
                 How::Mapped => Mapping::new(&node.cached, at + len, false)
-                    // A mapping is only as new as the last query of the file's attributes, so query them first.
+                    // A mapping is only as new as the last query of the file's attributes, so query
+                    // them first.
                     .and_then(|m| node.cached.metadata().map(|_| m))
                     .and_then(|m| m.load(at, right.len())),
-                How::MappedBefore => node.cached.metadata().and_then(|_| node.mapping.load(at, right.len())),
+                How::MappedBefore => node
+                    .cached
+                    .metadata()
+                    .and_then(|_| node.mapping.load(at, right.len())),
             };
             expect("it", &got?, right)
         }
@@ -241,7 +270,10 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
             Ok(())
         }
         Op::TruncateByOpening => {
-            OpenOptions::new().write(true).truncate(true).open(&node.path)?;
+            OpenOptions::new()
+                .write(true)
+                .truncate(true)
+                .open(&node.path)?;
             model.clear();
             Ok(())
         }
@@ -264,14 +296,29 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
         Op::Copy(from, to, len) => {
             let len = len.min(model.len().saturating_sub(from)).min(max - to);
             // The kernel refuses overlapping ranges.
-            let len = if from <= to { len.min(to - from) } else { len.min(from - to) };
-            // The kernel copies no further than the file size that it has cached, so refresh that first.
+            let len = if from <= to {
+                len.min(to - from)
+            } else {
+                len.min(from - to)
+            };
+            // The kernel copies no further than the file size that it has cached, so refresh that
+            // first.
             node.plain.metadata()?;
             let mut done = 0;
             while done < len {
-                let n = sys::copy_range(&node.plain, (from + done) as u64, &node.plain, (to + done) as u64, len - done);
+                let n = sys::copy_range(
+                    &node.plain,
+                    (from + done) as u64,
+                    &node.plain,
+                    (to + done) as u64,
+                    len - done,
+                );
                 match n? {
-                    0 => return Err(Wrong::Difference(format!("it ended after {done} of {len} bytes"))),
+                    0 => {
+                        return Err(Wrong::Difference(format!(
+                            "it ended after {done} of {len} bytes"
+                        )));
+                    }
                     n => done += n,
                 }
             }
@@ -286,11 +333,17 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
             if size == model.len() as u64 {
                 return Ok(());
             }
-            Err(Wrong::Difference(format!("the size is {size}; expected {}", model.len())))
+            Err(Wrong::Difference(format!(
+                "the size is {size}; expected {}",
+                model.len()
+            )))
         }
         Op::Sync => Ok(node.plain.sync_all()?),
         Op::Reopen => {
-            let (dir, name) = (node.path.parent().unwrap_or(Path::new("/")), node.path.file_name().unwrap_or_default());
+            let (dir, name) = (
+                node.path.parent().unwrap_or(Path::new("/")),
+                node.path.file_name().unwrap_or_default(),
+            );
             *node = Node::open(dir, &name.to_string_lossy(), max)?;
             Ok(())
         }
@@ -299,16 +352,22 @@ fn run(node: &mut Node, op: Op, fill: u32, model: &mut Vec<u8>, max: usize) -> R
 
 fn whole(args: &Args, chance: &mut Chance) -> Result<(), Wrong> {
     let name = format!("fsx2-{}", std::process::id());
-    let failed = |what: &str, dir: &Path, e| Wrong::Failed(format!("cannot {what} in {}: {e}", dir.display()));
+    let failed = |what: &str, dir: &Path, e| {
+        Wrong::Failed(format!("cannot {what} in {}: {e}", dir.display()))
+    };
     File::create(args.dirs[0].join(&name)).map_err(|e| failed("make a file", &args.dirs[0], e))?;
-    let open = |dir: &PathBuf| Node::open(dir, &name, args.size).map_err(|e| failed("open it", dir, e));
+    let open =
+        |dir: &PathBuf| Node::open(dir, &name, args.size).map_err(|e| failed("open it", dir, e));
     let mut nodes: Vec<Node> = args.dirs.iter().map(open).collect::<Result<_, _>>()?;
     let mut model = Vec::new();
     let mut last = VecDeque::new();
     for number in 0..args.ops {
         let at = chance.below(nodes.len());
         let op = choose(chance, &model, args.size);
-        last.push_back(format!("{number}: node {at}: {op:?}, of {} bytes", model.len()));
+        last.push_back(format!(
+            "{number}: node {at}: {op:?}, of {} bytes",
+            model.len()
+        ));
         if last.len() > SHOWN {
             last.pop_front();
         }
@@ -334,7 +393,12 @@ fn main() -> ExitCode {
     let mut chance = Chance(Rng::new(args.seed));
     match whole(&args, &mut chance) {
         Ok(()) => {
-            println!("{} operations through {} mounts, seed {}: no difference", args.ops, args.dirs.len(), args.seed);
+            println!(
+                "{} operations through {} mounts, seed {}: no difference",
+                args.ops,
+                args.dirs.len(),
+                args.seed
+            );
             ExitCode::SUCCESS
         }
         Err(wrong) => {

@@ -1,5 +1,6 @@
-//! Runs clients on several mounts at the same time, on one object after the other. There must be an order that explains their
-//! results: `linear N1 N2… --clients 3 --seconds 60`. `sim --mode linear` does the same in the simulator, with faults.
+//! Runs clients on several mounts at the same time, on one object after the other. There must be an
+//! order that explains their results: `linear N1 N2… --clients 3 --seconds 60`. `sim --mode linear`
+//! does the same in the simulator, with faults.
 
 use clap::Parser;
 use cluster::testing::Rng;
@@ -53,13 +54,23 @@ impl Driver for Mount {
     }
 }
 
-/// Tests one object. The outer error says why it could not be used, the inner one shows a history without an order.
-fn object(args: &Args, rng: &mut Rng, object: Object, dir: &str) -> Result<Result<Decided, String>, String> {
+/// Tests one object. The outer error says why it could not be used, the inner one shows a history
+/// without an order.
+fn object(
+    args: &Args,
+    rng: &mut Rng,
+    object: Object,
+    dir: &str,
+) -> Result<Result<Decided, String>, String> {
     std::fs::create_dir(args.mounts[0].join(dir)).map_err(|e| format!("{dir}: {e}"))?;
     let history = Arc::new(History::new(object, dir));
     let driver = |node: usize| {
         let driver = MountDriver::new(vec![args.mounts[node].clone()]);
-        if args.stale { Mount::Stale(Stale::new(driver, 5)) } else { Mount::Honest(driver) }
+        if args.stale {
+            Mount::Stale(Stale::new(driver, 5))
+        } else {
+            Mount::Honest(driver)
+        }
     };
     block_on(history.prepare(&mut driver(0))).map_err(|e| format!("preparing {dir}: errno {e}"))?;
     let clients = args.mounts.len() * args.clients;
@@ -74,7 +85,8 @@ fn object(args: &Args, rng: &mut Rng, object: Object, dir: &str) -> Result<Resul
                 barrier.wait();
                 opened.unwrap_or_else(|e| panic!("opening the file: errno {e}"));
                 for _ in 0..args.calls {
-                    // Most calls follow at once. Sometimes there is a pause in which no call is running.
+                    // Most calls follow at once. Sometimes there is a pause in which no call is
+                    // running.
                     if client.rng().percent(10) {
                         std::thread::sleep(Duration::from_micros(client.rng().below(3000)));
                     }
@@ -84,8 +96,10 @@ fn object(args: &Args, rng: &mut Rng, object: Object, dir: &str) -> Result<Resul
         }
     });
     for node in 0..args.mounts.len() {
-        let (mut client, mut driver) = (Client::new(clients + node, node, rng.fork()), driver(node));
-        block_on(history.open(&mut driver)).map_err(|e| format!("opening at the end: errno {e}"))?;
+        let (mut client, mut driver) =
+            (Client::new(clients + node, node, rng.fork()), driver(node));
+        block_on(history.open(&mut driver))
+            .map_err(|e| format!("opening at the end: errno {e}"))?;
         block_on(history.look(&mut client, &mut driver));
     }
     Ok(history.decide())
@@ -93,9 +107,19 @@ fn object(args: &Args, rng: &mut Rng, object: Object, dir: &str) -> Result<Resul
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let (mut rng, end) = (Rng::new(args.seed), clock() + Duration::from_secs(args.seconds));
-    let (mut objects, mut calls, mut overlapping, mut configurations, mut undecided, mut stale, mut wrong) =
-        (0, 0, 0, 0, 0, 0, 0);
+    let (mut rng, end) = (
+        Rng::new(args.seed),
+        clock() + Duration::from_secs(args.seconds),
+    );
+    let (
+        mut objects,
+        mut calls,
+        mut overlapping,
+        mut configurations,
+        mut undecided,
+        mut stale,
+        mut wrong,
+    ) = (0, 0, 0, 0, 0, 0, 0);
     while clock() < end && wrong < 3 {
         let kind = [Object::Names, Object::Small, Object::Large][objects % 3];
         let dir = format!("linear-{}-{objects}", std::process::id());
@@ -120,14 +144,18 @@ fn main() -> ExitCode {
         let _ = std::fs::remove_dir_all(args.mounts[0].join(&dir));
     }
     println!(
-        "{objects} objects, {calls} calls ({overlapping} beside others, {stale} ESTALE), {configurations} configurations, \
-         {undecided} undecided, {wrong} without an order"
+        "{objects} objects, {calls} calls ({overlapping} beside others, {stale} ESTALE), \
+         {configurations} configurations, {undecided} undecided, {wrong} without an order"
     );
     if wrong > 0 {
         return ExitCode::from(FOUND);
     }
     let together = args.mounts.len() * args.clients > 1;
-    match enough(objects as u64, undecided, if together { overlapping as u64 } else { 1 }) {
+    match enough(
+        objects as u64,
+        undecided,
+        if together { overlapping as u64 } else { 1 },
+    ) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("linear: {why}");

@@ -1,9 +1,12 @@
-//! Tests file locks of several nodes: `locks check DIR DIR…`. The directories must show the same tree.
+//! Tests file locks of several nodes: `locks check DIR DIR…`. The directories must show the same
+//! tree.
 //!
-//! The program tests `flock`, `fcntl` and open-file locks, between processes on one node and on two. It checks:
+//! The program tests `flock`, `fcntl` and open-file locks, between processes on one node and on
+//! two. It checks:
 //! - Which locks exclude each other. `flock` and `fcntl` locks never do.
 //! - Ranges that are split, joined, upgraded and downgraded.
-//! - Waiting, and waiters that are killed. Some of them wait to upgrade a lock that they share with a parent.
+//! - Waiting, and waiters that are killed. Some of them wait to upgrade a lock that they share with
+//!   a parent.
 //! - A counter in a file that all processes increment under the lock. This also shows the rate.
 //! - Cycles of waiters, which must be broken for `fcntl`, and left alone for the others.
 //!
@@ -67,7 +70,11 @@ struct Bench {
 type Checked = Result<(), String>;
 
 fn same<T: PartialEq + std::fmt::Debug>(what: &str, got: T, right: T) -> Checked {
-    if got == right { Ok(()) } else { Err(format!("{what}: {got:?}; expected {right:?}")) }
+    if got == right {
+        Ok(())
+    } else {
+        Err(format!("{what}: {got:?}; expected {right:?}"))
+    }
 }
 
 impl Bench {
@@ -76,7 +83,9 @@ impl Bench {
         self.made.set(self.made.get() + 1);
         let name = format!("locks-{}-{}", std::process::id(), self.made.get());
         let paths: Vec<PathBuf> = self.dirs.iter().map(|d| d.join(&name)).collect();
-        File::create(&paths[0]).and_then(|f| f.set_len(0)).unwrap_or_else(|e| panic!("{}: {e}", paths[0].display()));
+        File::create(&paths[0])
+            .and_then(|f| f.set_len(0))
+            .unwrap_or_else(|e| panic!("{}: {e}", paths[0].display()));
         paths
     }
 
@@ -97,13 +106,30 @@ impl Bench {
                 let (mut a, mut b) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]));
                 for held in ["sh", "ex"] {
                     for wished in ["sh", "ex"] {
-                        same("locking a free file", a.ask(&format!("{kind} 0 {held}")), ok())?;
-                        let right = if (held, wished) == ("sh", "sh") { ok() } else { Err(libc::EAGAIN) };
-                        let what = format!("{kind} {held} on node {near}, then {wished} on node {far}");
+                        same(
+                            "locking a free file",
+                            a.ask(&format!("{kind} 0 {held}")),
+                            ok(),
+                        )?;
+                        let right = if (held, wished) == ("sh", "sh") {
+                            ok()
+                        } else {
+                            Err(libc::EAGAIN)
+                        };
+                        let what =
+                            format!("{kind} {held} on node {near}, then {wished} on node {far}");
                         same(&what, b.ask(&format!("{kind} 0 {wished}")), right)?;
                         same("unlocking", a.ask(&format!("{kind} 0 un")), ok())?;
-                        same("unlocking without a lock", b.ask(&format!("{kind} 0 un")), ok())?;
-                        same(&format!("{what}, once it is free"), b.ask(&format!("{kind} 0 {wished}")), ok())?;
+                        same(
+                            "unlocking without a lock",
+                            b.ask(&format!("{kind} 0 un")),
+                            ok(),
+                        )?;
+                        same(
+                            &format!("{what}, once it is free"),
+                            b.ask(&format!("{kind} 0 {wished}")),
+                            ok(),
+                        )?;
                         same("unlocking", b.ask(&format!("{kind} 0 un")), ok())?;
                     }
                 }
@@ -112,8 +138,8 @@ impl Bench {
         Ok(())
     }
 
-    /// Checks that `flock` and `fcntl` locks ignore each other, within one process, on one node and between nodes. The two
-    /// kinds of `fcntl` locks must conflict.
+    /// Checks that `flock` and `fcntl` locks ignore each other, within one process, on one node and
+    /// between nodes. The two kinds of `fcntl` locks must conflict.
     fn spaces(&self) -> Checked {
         for (near, far) in self.pairs() {
             for held in KINDS {
@@ -121,20 +147,39 @@ impl Bench {
                     let file = self.file();
                     let (mut a, mut b) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]));
                     let meet = (held == "flock") == (wished == "flock");
-                    let what = |who: &str| format!("nodes {near} and {far}: {held} is held, {who} asks for {wished}");
+                    let what = |who: &str| {
+                        format!("nodes {near} and {far}: {held} is held, {who} asks for {wished}")
+                    };
                     same("locking a free file", a.ask(&format!("{held} 0 ex")), ok())?;
                     let right = if meet { Err(libc::EAGAIN) } else { ok() };
-                    same(&what("another"), b.ask(&format!("{wished} 0 ex")), right.clone())?;
+                    same(
+                        &what("another"),
+                        b.ask(&format!("{wished} 0 ex")),
+                        right.clone(),
+                    )?;
                     same("giving up", b.ask(&format!("{wished} 0 un")), ok())?;
-                    // A holder's own lock does not conflict with a new one of the same kind, which replaces it.
+                    // A holder's own lock does not conflict with a new one of the same kind, which
+                    // replaces it.
                     let right = if held == wished { ok() } else { right };
                     same(&what("the holder"), a.ask(&format!("{wished} 0 ex")), right)?;
                     if !meet {
                         // Releasing or taking one kind of lock must not affect the other kind.
                         for _ in 0..2 {
-                            same("releasing the second", a.ask(&format!("{wished} 0 un")), ok())?;
-                            same(&what("after that, another process"), b.ask(&format!("{held} 0 sh")), Err(libc::EAGAIN))?;
-                            same(&what("after that, another process"), b.ask(&format!("{wished} 0 ex")), ok())?;
+                            same(
+                                "releasing the second",
+                                a.ask(&format!("{wished} 0 un")),
+                                ok(),
+                            )?;
+                            same(
+                                &what("after that, another process"),
+                                b.ask(&format!("{held} 0 sh")),
+                                Err(libc::EAGAIN),
+                            )?;
+                            same(
+                                &what("after that, another process"),
+                                b.ask(&format!("{wished} 0 ex")),
+                                ok(),
+                            )?;
                             same("giving up", b.ask(&format!("{wished} 0 un")), ok())?;
                             same("again", a.ask(&format!("{wished} 0 sh")), ok())?;
                         }
@@ -147,13 +192,21 @@ impl Bench {
                     // A query ignores `flock` locks.
                     let queried = b.ask("query 0 ex 0 0");
                     let free = held == "flock" && wished == "flock";
-                    same(&what("another process's query finds no lock"), queried == Ok("free".into()), free)?;
-                    // Closing the last descriptor releases both. The kernel releases open-file locks shortly after close()
-                    // returns.
+                    same(
+                        &what("another process's query finds no lock"),
+                        queried == Ok("free".into()),
+                        free,
+                    )?;
+                    // Closing the last descriptor releases both. The kernel releases open-file
+                    // locks shortly after close() returns.
                     same("closing", a.ask("reopen 0"), ok())?;
                     for kind in KINDS {
                         b.tell(&format!("{kind} 0 ex 0 0 wait"));
-                        same(&what("after closing, another process"), b.answer(SOON), Some(ok()))?;
+                        same(
+                            &what("after closing, another process"),
+                            b.answer(SOON),
+                            Some(ok()),
+                        )?;
                         same("giving up", b.ask(&format!("{kind} 0 un")), ok())?;
                     }
                 }
@@ -162,27 +215,51 @@ impl Bench {
         Ok(())
     }
 
-    /// A lock of one kind does not wake waiters for the other kind. A waiter gets its lock when the holder is killed.
+    /// A lock of one kind does not wake waiters for the other kind. A waiter gets its lock when the
+    /// holder is killed.
     fn waiting_in_its_space(&self) -> Checked {
         for (near, far) in self.pairs() {
             for (waited, other) in [("flock", "fcntl"), ("fcntl", "flock")] {
                 let file = self.file();
-                let (mut a, mut b, mut c) =
-                    (self.worker(&[&file[near]]), self.worker(&[&file[far]]), self.worker(&[&file[near]]));
+                let (mut a, mut b, mut c) = (
+                    self.worker(&[&file[near]]),
+                    self.worker(&[&file[far]]),
+                    self.worker(&[&file[near]]),
+                );
                 same("locking", a.ask(&format!("{waited} 0 ex")), ok())?;
                 same("locking", c.ask(&format!("{other} 0 ex")), ok())?;
                 b.tell(&format!("{waited} 0 ex 0 0 wait"));
                 same("waiting", b.answer(NEVER), None)?;
-                same("releasing the other kind", c.ask(&format!("{other} 0 un")), ok())?;
+                same(
+                    "releasing the other kind",
+                    c.ask(&format!("{other} 0 un")),
+                    ok(),
+                )?;
                 same("waiting", b.answer(NEVER), None)?;
                 same("locking", c.ask(&format!("{other} 0 ex")), ok())?;
                 a.kill().map_err(|e| format!("the holder: {e}"))?;
-                same(&format!("{waited}: after its holder died"), b.answer(SOON), Some(ok()))?;
+                same(
+                    &format!("{waited}: after its holder died"),
+                    b.answer(SOON),
+                    Some(ok()),
+                )?;
                 let mut d = self.worker(&[&file[far]]);
-                same(&format!("{waited}, which was waited for"), d.ask(&format!("{waited} 0 sh")), Err(libc::EAGAIN))?;
-                same(&format!("{other}, held by another"), d.ask(&format!("{other} 0 sh")), Err(libc::EAGAIN))?;
+                same(
+                    &format!("{waited}, which was waited for"),
+                    d.ask(&format!("{waited} 0 sh")),
+                    Err(libc::EAGAIN),
+                )?;
+                same(
+                    &format!("{other}, held by another"),
+                    d.ask(&format!("{other} 0 sh")),
+                    Err(libc::EAGAIN),
+                )?;
                 same("unlocking", b.ask(&format!("{waited} 0 un")), ok())?;
-                same(&format!("{waited}, once it is free"), d.ask(&format!("{waited} 0 ex")), ok())?;
+                same(
+                    &format!("{waited}, once it is free"),
+                    d.ask(&format!("{waited} 0 ex")),
+                    ok(),
+                )?;
             }
         }
         Ok(())
@@ -196,11 +273,20 @@ impl Bench {
             for worker in [&mut a, &mut b] {
                 same("sharing", worker.ask("flock 0 sh"), ok())?;
             }
-            same("a conversion that is refused", a.ask("flock 0 ex"), Err(libc::EAGAIN))?;
-            same("the refused conversion released the lock", b.ask("flock 0 ex"), ok())?;
+            same(
+                "a conversion that is refused",
+                a.ask("flock 0 ex"),
+                Err(libc::EAGAIN),
+            )?;
+            same(
+                "the refused conversion released the lock",
+                b.ask("flock 0 ex"),
+                ok(),
+            )?;
             same("converting back", b.ask("flock 0 sh"), ok())?;
             same("sharing", a.ask("flock 0 sh"), ok())?;
-            // Two simultaneous upgrades must not block each other: one gets the lock, and then the other.
+            // Two simultaneous upgrades must not block each other: one gets the lock, and then the
+            // other.
             a.tell("flock 0 ex wait");
             same("waiting", a.answer(NEVER), None)?;
             b.tell("flock 0 ex wait");
@@ -208,9 +294,18 @@ impl Bench {
             let (mut holder, waiter) = match first {
                 [Some(_), None] => (a, b),
                 [None, Some(_)] => (b, a),
-                other => return Err(format!("nodes {near} and {far}: two concurrent conversions: {other:?}; expected one")),
+                other => {
+                    return Err(format!(
+                        "nodes {near} and {far}: two concurrent conversions: {other:?}; expected \
+                         one"
+                    ));
+                }
             };
-            same("two concurrent conversions", first.into_iter().flatten().next(), Some(ok()))?;
+            same(
+                "two concurrent conversions",
+                first.into_iter().flatten().next(),
+                Some(ok()),
+            )?;
             same("unlocking", holder.ask("flock 0 un"), ok())?;
             same("the other", waiter.answer(SOON), Some(ok()))?;
         }
@@ -231,7 +326,11 @@ impl Bench {
                     (30, 0, ok()),
                     (0, 0, Err(libc::EAGAIN)),
                 ] {
-                    same(&format!("{start}+{len} beside 10+20"), b.ask(&format!("{kind} 0 ex {start} {len}")), right)?;
+                    same(
+                        &format!("{start}+{len} beside 10+20"),
+                        b.ask(&format!("{kind} 0 ex {start} {len}")),
+                        right,
+                    )?;
                 }
                 same("giving up", b.ask(&format!("{kind} 0 un 0 0")), ok())?;
                 // Make a hole in the middle, and downgrade the second half.
@@ -245,20 +344,45 @@ impl Bench {
                     (20, "ex", Err(libc::EAGAIN)),
                     (29, "ex", Err(libc::EAGAIN)),
                 ] {
-                    same(&format!("{how} {start}+1 after both"), b.ask(&format!("{kind} 0 {how} {start} 1")), right)?;
+                    same(
+                        &format!("{how} {start}+1 after both"),
+                        b.ask(&format!("{kind} 0 {how} {start} 1")),
+                        right,
+                    )?;
                 }
-                // A query reports the conflicting lock. It names the process if that is on this node, and 0 otherwise.
-                let pid = if near == far { a.pid().to_string() } else { "0".to_owned() };
+                // A query reports the conflicting lock. It names the process if that is on this
+                // node, and 0 otherwise.
+                let pid = if near == far {
+                    a.pid().to_string()
+                } else {
+                    "0".to_owned()
+                };
                 if kind == "fcntl" {
-                    same("a query", b.ask("query 0 ex 0 15"), Ok(format!("ex 10 5 {pid}")))?;
-                    same("a query outside the range", b.ask("query 0 ex 0 10"), Ok("free".into()))?;
+                    same(
+                        "a query",
+                        b.ask("query 0 ex 0 15"),
+                        Ok(format!("ex 10 5 {pid}")),
+                    )?;
+                    same(
+                        "a query outside the range",
+                        b.ask("query 0 ex 0 10"),
+                        Ok("free".into()),
+                    )?;
                 }
                 // This range extends to the end of the file, however far away that is.
                 same("giving up", b.ask(&format!("{kind} 0 un 0 0")), ok())?;
                 same("all of it", a.ask(&format!("{kind} 0 ex 0 0")), ok())?;
-                same("far away", b.ask(&format!("{kind} 0 sh 123456789012 1")), Err(libc::EAGAIN))?;
+                same(
+                    "far away",
+                    b.ask(&format!("{kind} 0 sh 123456789012 1")),
+                    Err(libc::EAGAIN),
+                )?;
                 if kind == "fcntl" {
-                    same("a query", b.ask("query 0 sh 77 1"), Ok(format!("ex 0 0 {pid}")))?;
+                    same(
+                        "a query",
+                        b.ask("query 0 sh 77 1"),
+                        Ok(format!("ex 0 0 {pid}")),
+                    )?;
                     // Closing any descriptor of a file releases all locks of the process on it.
                     same("closing", a.ask("reopen 0"), ok())?;
                     same("after closing", b.ask("fcntl 0 ex 0 0"), ok())?;
@@ -273,15 +397,30 @@ impl Bench {
         for (near, far) in self.pairs() {
             for kind in KINDS {
                 let file = self.file();
-                let (mut a, mut b, mut c) =
-                    (self.worker(&[&file[near]]), self.worker(&[&file[far]]), self.worker(&[&file[near]]));
+                let (mut a, mut b, mut c) = (
+                    self.worker(&[&file[near]]),
+                    self.worker(&[&file[far]]),
+                    self.worker(&[&file[near]]),
+                );
                 same("locking", a.ask(&format!("{kind} 0 ex 0 0 wait")), ok())?;
                 b.tell(&format!("{kind} 0 sh 0 0 wait"));
                 c.tell(&format!("{kind} 0 sh 0 0 wait"));
                 same(&format!("{kind}: waiting"), b.answer(NEVER), None)?;
-                same(&format!("{kind}: downgrading"), a.ask(&format!("{kind} 0 sh 0 0")), ok())?;
-                same(&format!("{kind}: after downgrading"), b.answer(SOON), Some(ok()))?;
-                same(&format!("{kind}: after downgrading"), c.answer(SOON), Some(ok()))?;
+                same(
+                    &format!("{kind}: downgrading"),
+                    a.ask(&format!("{kind} 0 sh 0 0")),
+                    ok(),
+                )?;
+                same(
+                    &format!("{kind}: after downgrading"),
+                    b.answer(SOON),
+                    Some(ok()),
+                )?;
+                same(
+                    &format!("{kind}: after downgrading"),
+                    c.answer(SOON),
+                    Some(ok()),
+                )?;
                 for worker in [&mut a, &mut b, &mut c] {
                     same("unlocking", worker.ask(&format!("{kind} 0 un")), ok())?;
                 }
@@ -295,46 +434,74 @@ impl Bench {
         for (near, far) in self.pairs() {
             for kind in KINDS {
                 let file = self.file();
-                let (mut a, mut b, mut c) = (self.worker(&[&file[near]]), self.worker(&[&file[far]]), self.worker(&[&file[far]]));
+                let (mut a, mut b, mut c) = (
+                    self.worker(&[&file[near]]),
+                    self.worker(&[&file[far]]),
+                    self.worker(&[&file[far]]),
+                );
                 same("locking", a.ask(&format!("{kind} 0 ex")), ok())?;
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), b.answer(NEVER), None)?;
-                let took = b.kill().map_err(|e| format!("{kind}, waiting on node {far}: {e}"))?;
+                let took = b
+                    .kill()
+                    .map_err(|e| format!("{kind}, waiting on node {far}: {e}"))?;
                 if took > Duration::from_secs(2) {
-                    return Err(format!("{kind}: a waiter that was killed took {took:?} to die"));
+                    return Err(format!(
+                        "{kind}: a waiter that was killed took {took:?} to die"
+                    ));
                 }
                 c.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), c.answer(NEVER), None)?;
                 same("unlocking", a.ask(&format!("{kind} 0 un")), ok())?;
-                same(&format!("{kind}: once it is free"), c.answer(SOON), Some(ok()))?;
+                same(
+                    &format!("{kind}: once it is free"),
+                    c.answer(SOON),
+                    Some(ok()),
+                )?;
             }
         }
         Ok(())
     }
 
-    /// A process shares an open file with its parent, and is killed while it waits for a stronger lock. The parent must keep
-    /// the lock that both held before.
+    /// A process shares an open file with its parent, and is killed while it waits for a stronger
+    /// lock. The parent must keep the lock that both held before.
     fn sharing(&self) -> Checked {
         for (near, far) in self.pairs() {
-            // If the daemon polls the waiter, it may do so at the moment of its death. So try several moments.
+            // If the daemon polls the waiter, it may do so at the moment of its death. So try
+            // several moments.
             for after in [100, 470, 480, 490] {
                 let file = self.file();
                 let mut b = self.worker(&[&file[far]]);
                 let parent = open(&file[near], true, 0).map_err(|e| e.to_string())?;
-                lock(&parent, LockKind::OpenFile, LockMode::Read, 0, 0, false).map_err(|e| format!("locking: {e}"))?;
+                lock(&parent, LockKind::OpenFile, LockMode::Read, 0, 0, false)
+                    .map_err(|e| format!("locking: {e}"))?;
                 same("sharing", b.ask("ofd 0 sh"), ok())?;
                 let input = parent.try_clone().map_err(|e| e.to_string())?;
-                let child = Command::new(&self.program).arg("upgrade").stdin(input).spawn();
+                let child = Command::new(&self.program)
+                    .arg("upgrade")
+                    .stdin(input)
+                    .spawn();
                 let mut child = child.map_err(|e| e.to_string())?;
                 std::thread::sleep(Duration::from_millis(after));
                 let waits = child.try_wait().map_err(|e| e.to_string())?.is_none();
                 same("waiting for the other", waits, true)?;
-                child.kill().and_then(|()| child.wait()).map_err(|e| e.to_string())?;
+                child
+                    .kill()
+                    .and_then(|()| child.wait())
+                    .map_err(|e| e.to_string())?;
                 let what = format!("nodes {near} and {far}, killed after {after} ms");
                 same("unlocking", b.ask("ofd 0 un"), ok())?;
-                same(&format!("{what}: the parent's lock"), b.ask("ofd 0 ex"), Err(libc::EAGAIN))?;
+                same(
+                    &format!("{what}: the parent's lock"),
+                    b.ask("ofd 0 ex"),
+                    Err(libc::EAGAIN),
+                )?;
                 drop(parent);
-                same(&format!("{what}: once the parent has closed it"), b.ask("ofd 0 ex 0 0 wait"), ok())?;
+                same(
+                    &format!("{what}: once the parent has closed it"),
+                    b.ask("ofd 0 ex 0 0 wait"),
+                    ok(),
+                )?;
             }
         }
         Ok(())
@@ -350,7 +517,11 @@ impl Bench {
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
                 same(&format!("{kind}: waiting"), b.answer(NEVER), None)?;
                 a.kill().map_err(|e| format!("{kind}: the holder: {e}"))?;
-                same(&format!("{kind}: after its holder died"), b.answer(SOON), Some(ok()))?;
+                same(
+                    &format!("{kind}: after its holder died"),
+                    b.answer(SOON),
+                    Some(ok()),
+                )?;
             }
         }
         Ok(())
@@ -366,7 +537,11 @@ impl Bench {
                 worker.tell(&format!("count 0 {} {kind}", self.counts));
             }
             for worker in &workers {
-                same(&format!("{kind}: counting"), worker.answer(Duration::from_secs(120)), Some(ok()))?;
+                same(
+                    &format!("{kind}: counting"),
+                    worker.answer(Duration::from_secs(120)),
+                    Some(ok()),
+                )?;
             }
             let took = clock().saturating_sub(begun);
             let all = self.counts * workers.len() as u64;
@@ -375,12 +550,17 @@ impl Bench {
                 all as f64 / took.as_secs_f64(),
                 workers.len()
             );
-            same(&format!("{kind}: the number"), workers[0].ask("read 0"), Ok(format!("read {all:<20}")))?;
+            same(
+                &format!("{kind}: the number"),
+                workers[0].ask("read 0"),
+                Ok(format!("read {all:<20}")),
+            )?;
         }
         Ok(())
     }
 
-    /// Checks cycles of waiters for locks of open files, over two files. Nothing breaks these cycles.
+    /// Checks cycles of waiters for locks of open files, over two files. Nothing breaks these
+    /// cycles.
     fn circles(&self) -> Checked {
         for (near, far) in self.pairs() {
             for kind in ["flock", "ofd"] {
@@ -391,9 +571,17 @@ impl Bench {
                 same("locking", b.ask(&format!("{kind} 1 ex")), ok())?;
                 a.tell(&format!("{kind} 1 ex 0 0 wait"));
                 b.tell(&format!("{kind} 0 ex 0 0 wait"));
-                same(&format!("{kind}: in a cycle"), (b.answer(NEVER), a.answer(NEVER)), (None, None))?;
+                same(
+                    &format!("{kind}: in a cycle"),
+                    (b.answer(NEVER), a.answer(NEVER)),
+                    (None, None),
+                )?;
                 b.kill().map_err(|e| format!("{kind}: in a cycle: {e}"))?;
-                same(&format!("{kind}: when the other is gone"), a.answer(SOON), Some(ok()))?;
+                same(
+                    &format!("{kind}: when the other is gone"),
+                    a.answer(SOON),
+                    Some(ok()),
+                )?;
                 if kind == "ofd" {
                     // Two processes hold ranges of one file, and each waits for the other's range.
                     let h = self.file();
@@ -402,7 +590,11 @@ impl Bench {
                     same("locking", b.ask("ofd 0 ex 101 1"), ok())?;
                     a.tell("ofd 0 ex 101 1 wait");
                     b.tell("ofd 0 ex 100 1 wait");
-                    same("ofd: in a cycle in one file", (b.answer(NEVER), a.answer(NEVER)), (None, None))?;
+                    same(
+                        "ofd: in a cycle in one file",
+                        (b.answer(NEVER), a.answer(NEVER)),
+                        (None, None),
+                    )?;
                     b.kill().map_err(|e| format!("ofd: in a cycle: {e}"))?;
                     same("ofd: when the other is gone", a.answer(SOON), Some(ok()))?;
                 }
@@ -417,7 +609,13 @@ impl Bench {
         for (near, far) in self.pairs() {
             for two_files in [false, true] {
                 // Use the ranges 0+1 and 1+1 of one file, or the first byte of two files.
-                let what = |which: usize| if two_files { format!("{which} ex 0 1") } else { format!("0 ex {which} 1") };
+                let what = |which: usize| {
+                    if two_files {
+                        format!("{which} ex 0 1")
+                    } else {
+                        format!("0 ex {which} 1")
+                    }
+                };
                 let mut a = self.worker(&[&f[near], &g[near]]);
                 let mut b = self.worker(&[&f[far], &g[far]]);
                 same("locking", a.ask(&format!("fcntl {}", what(0))), ok())?;
@@ -426,7 +624,11 @@ impl Bench {
                 same("waiting", a.answer(NEVER), None)?;
                 b.tell(&format!("fcntl {} wait", what(0)));
                 let (first, second) = (b.answer(SOON), a.answer(NEVER));
-                let files = if two_files { "over two files" } else { "over one file" };
+                let files = if two_files {
+                    "over two files"
+                } else {
+                    "over one file"
+                };
                 match (first, second) {
                     (Some(Err(libc::EDEADLK)), None) => {
                         drop(b);
@@ -436,7 +638,12 @@ impl Bench {
                         drop(a);
                         same("when the other process unlocks", b.answer(SOON), Some(ok()))?;
                     }
-                    other => return Err(format!("nodes {near} and {far}, {files}: {other:?}; expected EDEADLK for one of them")),
+                    other => {
+                        return Err(format!(
+                            "nodes {near} and {far}, {files}: {other:?}; expected EDEADLK for one \
+                             of them"
+                        ));
+                    }
                 }
             }
         }
@@ -465,7 +672,10 @@ fn check(bench: &Bench, only: &str) -> bool {
         let begun = clock();
         let result = run(bench);
         let took = clock().saturating_sub(begun);
-        println!("{name}: {} ({took:.1?})", result.as_ref().err().map_or("good", String::as_str));
+        println!(
+            "{name}: {} ({took:.1?})",
+            result.as_ref().err().map_or("good", String::as_str)
+        );
         good &= result.is_ok();
     }
     for n in 1..=bench.made.get() {
@@ -487,13 +697,35 @@ fn main() -> ExitCode {
             let upgraded = std::io::stdin()
                 .as_fd()
                 .try_clone_to_owned()
-                .and_then(|input| lock(&File::from(input), LockKind::OpenFile, LockMode::Write, 0, 0, true));
-            if upgraded.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+                .and_then(|input| {
+                    lock(
+                        &File::from(input),
+                        LockKind::OpenFile,
+                        LockMode::Write,
+                        0,
+                        0,
+                        true,
+                    )
+                });
+            if upgraded.is_ok() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            }
         }
         Verb::Check { dirs, counts, only } => {
             let program = std::env::current_exe().unwrap_or_default();
-            let bench = Bench { program, dirs, counts, made: std::cell::Cell::new(0) };
-            if check(&bench, &only) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            let bench = Bench {
+                program,
+                dirs,
+                counts,
+                made: std::cell::Cell::new(0),
+            };
+            if check(&bench, &only) {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            }
         }
     }
 }

@@ -53,19 +53,27 @@ fn main() -> ExitCode {
     for protection in ["symlinks", "regular", "fifos"] {
         let value = std::fs::read_to_string(format!("/proc/sys/fs/protected_{protection}"));
         if args.users && value.is_ok_and(|value| value.trim() != "0") {
-            println!("the oracle does not know what fs.protected_{protection} forbids: set it to 0 to run with --users");
+            println!(
+                "the oracle does not know what fs.protected_{protection} forbids: set it to 0 to \
+                 run with --users"
+            );
             return ExitCode::FAILURE;
         }
     }
     let (begun, nodes, count, ops) = (clock(), args.mounts.len(), Cell::new(0), Cell::new(0));
     // Each run has its own directory, which is removed afterwards.
     let run = |steps: &[Step]| {
-        let name = format!("oracle-{}-{}", std::process::id(), count.replace(count.get() + 1));
+        let name = format!(
+            "oracle-{}-{}",
+            std::process::id(),
+            count.replace(count.get() + 1)
+        );
         // The first directory is created before the driver sets the umask.
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         let made = std::fs::create_dir(args.mounts[0].join(&name));
         // A run that cannot start is not a difference.
-        made.and_then(|()| std::fs::set_permissions(args.mounts[0].join(&name), mode)).unwrap_or_else(|e| panic!("{name}: {e}"));
+        made.and_then(|()| std::fs::set_permissions(args.mounts[0].join(&name), mode))
+            .unwrap_or_else(|e| panic!("{name}: {e}"));
         let driver = MountDriver::new(args.mounts.iter().map(|m| m.join(&name)).collect());
         ops.set(ops.get() + steps.len());
         let result = if args.stale {
@@ -81,13 +89,28 @@ fn main() -> ExitCode {
     let mut failed = Vec::new();
     for seed in args.seeds.0..args.seeds.1 {
         let data_percent = args.data.unwrap_or([50, 10, 80][(seed % 3) as usize]);
-        let profile = Profile { nodes, data_percent, limit, direct: !args.indirect, users: args.users, ..Profile::default() };
+        let profile = Profile {
+            nodes,
+            data_percent,
+            limit,
+            direct: !args.indirect,
+            users: args.users,
+            ..Profile::default()
+        };
         if let Err(what) = check_seed_with(seed, profile, args.ops, args.tries, run) {
             println!("{what}");
             failed.push(seed);
         }
     }
     let took = clock().saturating_sub(begun).as_secs_f64();
-    println!("{} operations on {nodes} mounts in {took:.1} s, {} seeds failed {failed:?}", ops.get(), failed.len());
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(FOUND) }
+    println!(
+        "{} operations on {nodes} mounts in {took:.1} s, {} seeds failed {failed:?}",
+        ops.get(),
+        failed.len()
+    );
+    if failed.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(FOUND)
+    }
 }

@@ -1,4 +1,5 @@
-//! Judges the calls of a load that take long: each must end, and `status` must not be content while one makes no progress.
+//! Judges the calls of a load that take long: each must end, and `status` must not be content while
+//! one makes no progress.
 
 use super::Call;
 use super::bulk::LONG_CALL;
@@ -27,12 +28,15 @@ struct Seen {
 pub struct Watch(BTreeMap<usize, Seen>);
 
 fn is_content(status: &Value) -> bool {
-    ["data_safe", "can_lose_node", "writes_accepted"].iter().all(|answer| status[answer]["level"] == "ok")
+    ["data_safe", "can_lose_node", "writes_accepted"]
+        .iter()
+        .all(|answer| status[answer]["level"] == "ok")
         && status["problems"].as_array().is_some_and(Vec::is_empty)
 }
 
 impl Watch {
-    /// Takes a node's report, with the calls that were still open there when it came. Describes the call that the report hides.
+    /// Takes a node's report, with the calls that were still open there when it came. Describes the
+    /// call that the report hides.
     pub fn judge(&mut self, node: usize, status: Option<&Value>, open: &[Call]) -> Option<String> {
         let seen = self.0.entry(node).or_default();
         let open = || open.iter().filter(|call| call.node == node);
@@ -43,11 +47,24 @@ impl Watch {
             seen.dirty_bytes = dirty_bytes;
         }
         let quiet = |call: &Call| {
-            // Each call has its own reading of the clock, so the progress can be later than its end.
-            call.ended.saturating_sub(if call.what == LONG_CALL { call.begun.max(seen.progress) } else { call.begun })
+            // Each call has its own reading of the clock, so the progress can be later than its
+            // end.
+            call.ended.saturating_sub(if call.what == LONG_CALL {
+                call.begun.max(seen.progress)
+            } else {
+                call.begun
+            })
         };
-        let hidden = open().find(|call| quiet(call) >= QUIET_MAX).filter(|_| status.is_some_and(is_content));
-        let found = hidden.map(|call| format!("n{node}: status is content, but {} is stuck for {:.0?}", call.what, quiet(call)));
+        let hidden = open()
+            .find(|call| quiet(call) >= QUIET_MAX)
+            .filter(|_| status.is_some_and(is_content));
+        let found = hidden.map(|call| {
+            format!(
+                "n{node}: status is content, but {} is stuck for {:.0?}",
+                call.what,
+                quiet(call)
+            )
+        });
         seen.content = if found.is_some() { seen.content + 1 } else { 0 };
         found.filter(|_| seen.content == REPORTS)
     }
@@ -72,10 +89,21 @@ mod tests {
 
     #[test]
     fn calls_may_end_before_the_progress() {
-        let call = |what, ended| Call { node: 1, what, begun: Duration::ZERO, ended: Duration::from_millis(ended) };
-        let (mut watch, open) = (Watch::default(), [call(LONG_CALL, 20_000), call("rename", 20_001)]);
+        let call = |what, ended| Call {
+            node: 1,
+            what,
+            begun: Duration::ZERO,
+            ended: Duration::from_millis(ended),
+        };
+        let (mut watch, open) = (
+            Watch::default(),
+            [call(LONG_CALL, 20_000), call("rename", 20_001)],
+        );
         for dirty in [100 << 20, 50 << 20] {
-            assert_eq!(watch.judge(1, Some(&json!({"dirty_bytes": dirty})), &open), None);
+            assert_eq!(
+                watch.judge(1, Some(&json!({"dirty_bytes": dirty})), &open),
+                None
+            );
         }
     }
 
@@ -83,7 +111,11 @@ mod tests {
     fn only_hidden_stalls_count() {
         assert_eq!(complaint(LONG_CALL, &[], 0), Some(17));
         assert_eq!(complaint(LONG_CALL, &["stalled"], 0), None);
-        assert_eq!(complaint(LONG_CALL, &[], 1 << 20), None, "slow progress is no stall");
+        assert_eq!(
+            complaint(LONG_CALL, &[], 1 << 20),
+            None,
+            "slow progress is no stall"
+        );
         assert_eq!(complaint("rename", &[], 1 << 20), Some(17));
     }
 }

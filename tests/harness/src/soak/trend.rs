@@ -1,7 +1,8 @@
 //! Tells a leak from noise, from a warm-up and from a single step.
 //!
-//! Only the second half of a run counts. It is cut into windows, and each window has a level: the median of its samples. A leak
-//! lifts most windows above the one before them, and it shows in both the third and the last quarter of the run.
+//! Only the second half of a run counts. It is cut into windows, and each window has a level: the
+//! median of its samples. A leak lifts most windows above the one before them, and it shows in both
+//! the third and the last quarter of the run.
 
 /// The number of windows. The median of their five differences ignores two steps.
 const WINDOWS: usize = 6;
@@ -13,8 +14,8 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// How much a figure has grown steadily during the second half of a run. `samples` has times and values, sorted by time.
-/// `None` if there are too few samples.
+/// How much a figure has grown steadily during the second half of a run. `samples` has times and
+/// values, sorted by time. `None` if there are too few samples.
 #[must_use]
 pub fn growth(samples: &[(f64, f64)]) -> Option<f64> {
     let (first, last) = (samples.first()?.0, samples.last()?.0);
@@ -23,10 +24,13 @@ pub fn growth(samples: &[(f64, f64)]) -> Option<f64> {
         return None;
     }
     let window = |at: usize| &half[at * half.len() / WINDOWS..(at + 1) * half.len() / WINDOWS];
-    let levels: Vec<f64> = (0..WINDOWS).map(|at| median(window(at).iter().map(|(_, value)| *value).collect())).collect();
+    let levels: Vec<f64> = (0..WINDOWS)
+        .map(|at| median(window(at).iter().map(|(_, value)| *value).collect()))
+        .collect();
     let usual = median(levels.windows(2).map(|pair| pair[1] - pair[0]).collect());
-    let quarters =
-        levels.chunks(WINDOWS / 2).map(|quarter| (quarter[quarter.len() - 1] - quarter[0]) / (quarter.len() - 1) as f64);
+    let quarters = levels
+        .chunks(WINDOWS / 2)
+        .map(|quarter| (quarter[quarter.len() - 1] - quarter[0]) / (quarter.len() - 1) as f64);
     Some(quarters.fold(usual, f64::min) * WINDOWS as f64)
 }
 
@@ -35,11 +39,15 @@ mod tests {
     use super::*;
     use cluster::prng::Prng;
 
-    /// The growth of two hours of a figure in MiB, by the minute. It has 40 MiB of noise, and some peaks of 500 MiB.
+    /// The growth of two hours of a figure in MiB, by the minute. It has 40 MiB of noise, and some
+    /// peaks of 500 MiB.
     fn noisy(seed: u64, figure: impl Fn(f64) -> f64) -> f64 {
         let mut rng = Prng::new(seed);
         let mut noise = || rng.below(40) as f64 + if rng.below(20) == 0 { 500.0 } else { 0.0 };
-        let samples: Vec<_> = (0..720).map(|at| f64::from(at) / 6.0).map(|minute| (minute, figure(minute) + noise())).collect();
+        let samples: Vec<_> = (0..720)
+            .map(|at| f64::from(at) / 6.0)
+            .map(|minute| (minute, figure(minute) + noise()))
+            .collect();
         growth(&samples).unwrap()
     }
 

@@ -9,6 +9,9 @@ fn every_kind_of_backup_restores() {
     // All daemons and mounts end with these namespaces.
     let unshare = "unshare --net --pid --mount-proc --propagation slave --kill-child";
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clusters/backup.sh");
-    let output = sh(dir.path(), &format!("{unshare} bash '{script}' '{}'", pulsar().display()));
+    let output = sh(
+        dir.path(),
+        &format!("{unshare} bash '{script}' '{}'", pulsar().display()),
+    );
     assert_eq!(output.matches("restored: ").count(), 5, "{output}");
 }

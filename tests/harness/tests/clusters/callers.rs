@@ -13,8 +13,20 @@ use std::fs::File;
 #[ignore = "needs root and /dev/fuse"]
 fn overlays_keep_times_beside_second_mounts() {
     let cluster = RealCluster::up(&Options::default());
-    sh(cluster.dir(), "chmod 755 .; mkdir second lower merged n1/upper n1/work; install -m 666 -o 5 /dev/null lower/file");
-    crate::common::pulsar(&cluster, 1, &["mount", "dev", cluster.dir().join("second").to_str().expect("a path")]);
+    sh(
+        cluster.dir(),
+        "chmod 755 .; mkdir second lower merged n1/upper n1/work; install -m 666 -o 5 /dev/null \
+         lower/file",
+    );
+    crate::common::pulsar(
+        &cluster,
+        1,
+        &[
+            "mount",
+            "dev",
+            cluster.dir().join("second").to_str().expect("a path"),
+        ],
+    );
     let line = "trap 'umount merged second' EXIT; touch -d @1000 lower/file
         mount -t overlay none -o lowerdir=lower,upperdir=n1/upper,workdir=n1/work merged
         setpriv --reuid 9 --regid 9 --clear-groups sh -c ': >>merged/file'; stat -c %Y merged/file";
@@ -27,16 +39,36 @@ fn overlays_keep_times_beside_second_mounts() {
 fn programs_may_have_any_name() {
     let cluster = RealCluster::up(&Options::default());
     let dir = cluster.dir();
-    sh(dir, "chmod 755 .; cp $(command -v chgrp) ääääääää; cp $(command -v flock) öööööööö; touch n1/file; chown 1001 n1/file");
-    sh(dir, "setpriv --reuid 1001 --regid 1001 --groups 1002 ./ääääääää 1002 n1/file");
+    sh(
+        dir,
+        "chmod 755 .; cp $(command -v chgrp) ääääääää; cp $(command -v flock) öööööööö; touch \
+         n1/file; chown 1001 n1/file",
+    );
+    sh(
+        dir,
+        "setpriv --reuid 1001 --regid 1001 --groups 1002 ./ääääääää 1002 n1/file",
+    );
     let _lock = locked(&cluster.mount(2).join("file"));
-    sh(dir, "timeout --foreground -s KILL 1 ./öööööööö n1/file true || status=$?; [ $status = 124 ] || [ $status = 137 ]");
+    sh(
+        dir,
+        "timeout --foreground -s KILL 1 ./öööööööö n1/file true || status=$?; [ $status = 124 ] \
+         || [ $status = 137 ]",
+    );
 }
 
 /// Sets a lock in the name of a user.
 fn lock(user: u32, file: &File, kind: i32, (l_start, l_len): (i64, i64)) -> Result<(), Errno> {
     let before = setfsuid(Uid::from_raw(user));
-    let set = fcntl(file, FcntlArg::F_OFD_SETLK(&libc::flock { l_type: kind as i16, l_whence: 0, l_start, l_len, l_pid: 0 }));
+    let set = fcntl(
+        file,
+        FcntlArg::F_OFD_SETLK(&libc::flock {
+            l_type: kind as i16,
+            l_whence: 0,
+            l_start,
+            l_len,
+            l_pid: 0,
+        }),
+    );
     setfsuid(before);
     set.map(drop)
 }
@@ -46,10 +78,14 @@ fn lock(user: u32, file: &File, kind: i32, (l_start, l_len): (i64, i64)) -> Resu
 #[ignore = "needs root and /dev/fuse"]
 fn a_user_exhausts_only_its_own_locks() {
     let cluster = RealCluster::up(&Options::default());
-    sh(cluster.dir(), "sed -i '1i locks_per_user = 10' state/n1/pulsar.toml");
+    sh(
+        cluster.dir(),
+        "sed -i '1i locks_per_user = 10' state/n1/pulsar.toml",
+    );
     cluster.stop(&[1]);
     cluster.start(&[1]);
-    let [first, second, other] = ["first", "second", "other"].map(|name| open(&cluster.mount(1).join(name)));
+    let [first, second, other] =
+        ["first", "second", "other"].map(|name| open(&cluster.mount(1).join(name)));
     (0..10).for_each(|n| lock(1001, &first, F_WRLCK, (n * 10, 5)).expect("a lock"));
     assert_eq!(lock(1001, &second, F_WRLCK, (0, 1)), Err(Errno::ENOLCK));
     lock(1002, &other, F_WRLCK, (0, 1)).expect("another user's lock");
@@ -58,7 +94,9 @@ fn a_user_exhausts_only_its_own_locks() {
     lock(1001, &first, F_UNLCK, (0, 5)).expect("an unlock");
     lock(1001, &second, F_WRLCK, (0, 1)).expect("the tenth lock");
     drop(first);
-    crate::common::soon("the release", || lock(1001, &second, F_WRLCK, (10, 1)).is_ok());
+    crate::common::soon("the release", || {
+        lock(1001, &second, F_WRLCK, (10, 1)).is_ok()
+    });
 }
 
 /// Any thread can take a signal of its process. Only the one that does may return from its wait.
@@ -82,5 +120,8 @@ if waiters[0].is_alive(): signal.pthread_kill(waiters[0].ident, signal.SIGUSR1)
 waiters[0].join(); held.close(); waiters[1].join()
 print(*ended)";
     let ended = sh(cluster.dir(), &format!("python3 -c \"{program}\""));
-    assert!(["4 0\n", "4 4\n"].contains(&&*ended), "the waits have ended with {ended}");
+    assert!(
+        ["4 0\n", "4 4\n"].contains(&&*ended),
+        "the waits have ended with {ended}"
+    );
 }

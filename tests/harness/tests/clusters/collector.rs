@@ -15,7 +15,8 @@ const PATIENCE: Duration = Duration::from_secs(90);
 fn wait_until_empty(cluster: &RealCluster, node: usize) {
     let mount = cluster.mount(node);
     cluster.wait_status(node, "the space comes back", PATIENCE, |_| {
-        nix::sys::statvfs::statvfs(&mount).is_ok_and(|space| space.blocks() - space.blocks_free() < 100)
+        nix::sys::statvfs::statvfs(&mount)
+            .is_ok_and(|space| space.blocks() - space.blocks_free() < 100)
     });
 }
 
@@ -36,9 +37,19 @@ fn space_comes_back_after_a_crash() {
     let file = removed_file(&cluster, 1);
     cluster.kill(&[1, 2, 3]);
     drop(file);
-    assert!(dumped(&cluster, 1, &["--log"], "    record ").is_some(), "the dump shows no log record");
+    assert!(
+        dumped(&cluster, 1, &["--log"], "    record ").is_some(),
+        "the dump shows no log record"
+    );
     for config in [1, 2, 3].map(|node| cluster.config(node)) {
-        fs::write(&config, format!("gc_after_s = 1\n{}", fs::read_to_string(&config).expect("the settings"))).expect("a write");
+        fs::write(
+            &config,
+            format!(
+                "gc_after_s = 1\n{}",
+                fs::read_to_string(&config).expect("the settings")
+            ),
+        )
+        .expect("a write");
     }
     cluster.start(&[1, 2, 3]);
     wait_until_empty(&cluster, 3);
@@ -51,13 +62,23 @@ fn space_comes_back_after_a_crash() {
 fn aborted_mounts_release_files_and_locks() {
     let cluster = RealCluster::up(&Options::default());
     let _removed = removed_file(&cluster, 1);
-    let lock =
-        |path| nix::fcntl::Flock::lock(File::create(path).expect("a file"), nix::fcntl::FlockArg::LockExclusive).expect("a lock");
+    let lock = |path| {
+        nix::fcntl::Flock::lock(
+            File::create(path).expect("a file"),
+            nix::fcntl::FlockArg::LockExclusive,
+        )
+        .expect("a lock")
+    };
     // Unlocking would fail on the aborted mount.
     std::mem::forget(lock(cluster.mount(1).join("locked")));
-    sh(cluster.dir(), &format!("umount -f -l '{}'", cluster.mount(1).display()));
+    sh(
+        cluster.dir(),
+        &format!("umount -f -l '{}'", cluster.mount(1).display()),
+    );
     let elsewhere = cluster.mount(2).join("locked");
-    within(PATIENCE, "the lock comes back", move || drop(lock(elsewhere)));
+    within(PATIENCE, "the lock comes back", move || {
+        drop(lock(elsewhere))
+    });
     wait_until_empty(&cluster, 2);
 }
 
@@ -65,8 +86,8 @@ fn aborted_mounts_release_files_and_locks() {
 #[ignore = "long: takes much processor time"]
 fn checks_beside_programs_find_no_damage() {
     let (cluster, stop) = (RealCluster::up(&Options::default()), AtomicBool::new(false));
-    let work =
-        "for i in $(seq 30); do mkdir -p a$$/$i; head -c 70K /dev/zero > a$$/$i/f; mv a$$/$i/f a$$/g; done; sync a$$; rm -r a$$";
+    let work = "for i in $(seq 30); do mkdir -p a$$/$i; head -c 70K /dev/zero > a$$/$i/f; mv \
+                a$$/$i/f a$$/g; done; sync a$$; rm -r a$$";
     let outputs: Vec<_> = std::thread::scope(|scope| {
         for mount in [1, 2].map(|node| cluster.mount(node)) {
             let stop = &stop;
@@ -76,28 +97,52 @@ fn checks_beside_programs_find_no_damage() {
                 }
             });
         }
-        let commands = [&["fsck", "dev"], &["fsck", "dev"], &["gc", "start"]].into_iter().cycle().take(9);
-        let outputs = commands.zip([1, 3].into_iter().cycle()).map(|(command, node)| cluster.pulsar(node, command)).collect();
+        let commands = [&["fsck", "dev"], &["fsck", "dev"], &["gc", "start"]]
+            .into_iter()
+            .cycle()
+            .take(9);
+        let outputs = commands
+            .zip([1, 3].into_iter().cycle())
+            .map(|(command, node)| cluster.pulsar(node, command))
+            .collect();
         stop.store(true, Ordering::Relaxed);
         outputs
     });
     for output in outputs.into_iter().map(|output| output.expect("a command")) {
-        assert!(output.code == 0 && !output.text.contains("lost+found"), "{}{}", output.text, output.errors);
+        assert!(
+            output.code == 0 && !output.text.contains("lost+found"),
+            "{}{}",
+            output.text,
+            output.errors
+        );
     }
 }
 
 /// The number that follows `before` in the output of `debug dump` for a node's disk.
 fn dumped(cluster: &RealCluster, node: usize, options: &[&str], before: &str) -> Option<u64> {
     let disk = cluster.disk(node).display().to_string();
-    let dump = cluster.pulsar(1, &[&["debug", "dump", &disk], options].concat()).expect("a dump");
-    dump.text.split(before).nth(1)?.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+    let dump = cluster
+        .pulsar(1, &[&["debug", "dump", &disk], options].concat())
+        .expect("a dump");
+    dump.text
+        .split(before)
+        .nth(1)?
+        .split(|c: char| !c.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
 }
 
 fn open_disk(cluster: &RealCluster, node: usize) -> File {
-    File::options().read(true).write(true).open(cluster.disk(node)).expect("a disk")
+    File::options()
+        .read(true)
+        .write(true)
+        .open(cluster.disk(node))
+        .expect("a disk")
 }
 
-/// Stops all nodes, one after the other. After the second stop, the logs no longer hold recent blocks.
+/// Stops all nodes, one after the other. After the second stop, the logs no longer hold recent
+/// blocks.
 fn stop_with_empty_logs(cluster: &RealCluster) {
     cluster.stop(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
@@ -108,24 +153,38 @@ fn stop_with_empty_logs(cluster: &RealCluster) {
 }
 
 fn sums(cluster: &RealCluster, node: usize, big: &str) -> String {
-    sh(&cluster.mount(node), &format!("md5sum < {big}; find dir -type f | sort | xargs md5sum"))
+    sh(
+        &cluster.mount(node),
+        &format!("md5sum < {big}; find dir -type f | sort | xargs md5sum"),
+    )
 }
 
-/// A stopped cluster without any good copy of two inodes, and the sums of its files. A third inode has one good copy.
+/// A stopped cluster without any good copy of two inodes, and the sums of its files. A third inode
+/// has one good copy.
 fn with_destroyed_inodes() -> (RealCluster, String) {
     let cluster = RealCluster::up(&Options::default());
     let mount = cluster.mount(1);
     sh(
         &mount,
-        "mkdir -p dir/sub; for i in $(seq 200); do echo $i > dir/$i; done; echo x > dir/sub/x; head -c 5M /dev/urandom > big",
+        "mkdir -p dir/sub; for i in $(seq 200); do echo $i > dir/$i; done; echo x > dir/sub/x; \
+         head -c 5M /dev/urandom > big",
     );
     let before = sums(&cluster, 1, "big");
-    let inodes = ["dir", "big", "dir/7"].map(|name| fs::metadata(mount.join(name)).expect("stat").ino().to_string());
+    let inodes = ["dir", "big", "dir/7"].map(|name| {
+        fs::metadata(mount.join(name))
+            .expect("stat")
+            .ino()
+            .to_string()
+    });
     stop_with_empty_logs(&cluster);
     for (ino, copies) in inodes.iter().zip([2, 2, 1]) {
-        for (node, at) in (1..=3).filter_map(|node| Some((node, dumped(&cluster, node, &["--block", ino], " at ")?))).take(copies)
+        for (node, at) in (1..=3)
+            .filter_map(|node| Some((node, dumped(&cluster, node, &["--block", ino], " at ")?)))
+            .take(copies)
         {
-            open_disk(&cluster, node).write_all_at(&[0xff; 4096], at * 4096).expect("a write");
+            open_disk(&cluster, node)
+                .write_all_at(&[0xff; 4096], at * 4096)
+                .expect("a write");
         }
     }
     (cluster, before)
@@ -137,10 +196,17 @@ fn stopped_clusters_can_be_repaired() {
     let (cluster, before) = with_destroyed_inodes();
     let fsck = |option: &str, nodes: usize, code: i32, text: &str| {
         let mut command = Command::new(cluster.program());
-        command.arg0("fsck.pulsarfs").arg(option).args((1..=nodes).map(|node| cluster.disk(node)));
+        command
+            .arg0("fsck.pulsarfs")
+            .arg(option)
+            .args((1..=nodes).map(|node| cluster.disk(node)));
         let output = run(command, PATIENCE).expect("a check");
         let said = output.text + &output.errors;
-        assert!(output.code == code && said.contains(text), "{option} gave {}: {said}", output.code);
+        assert!(
+            output.code == code && said.contains(text),
+            "{option} gave {}: {said}",
+            output.code
+        );
     };
     fsck("-y", 2, 4, "nothing was changed: a repair also needs");
     fsck("-p", 3, 4, "replaced with good ones");
@@ -158,16 +224,22 @@ fn stopped_clusters_can_be_repaired() {
 #[test]
 #[ignore = "long: has a heavy load"]
 fn old_images_cost_no_file() {
-    let cluster = RealCluster::up(&Options { copies: 3, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        copies: 3,
+        ..Options::default()
+    });
     let fill = |numbers: &str| {
         let each = "echo $i > dir/$i; echo $i | dd of=big bs=8K seek=$i conv=notrunc status=none";
-        sh(&cluster.mount(1), &format!("mkdir -p dir; for i in $(seq {numbers}); do {each}; done"));
+        sh(
+            &cluster.mount(1),
+            &format!("mkdir -p dir; for i in $(seq {numbers}); do {each}; done"),
+        );
         sums(&cluster, 1, "big")
     };
     fill("200");
     cluster.stop(&[1]);
-    let [bitmap, tags, data] =
-        ["bitmap at ", "tags at ", "data at "].map(|area| 4096 * dumped(&cluster, 1, &[], area).expect(area));
+    let [bitmap, tags, data] = ["bitmap at ", "tags at ", "data at "]
+        .map(|area| 4096 * dumped(&cluster, 1, &[], area).expect(area));
     let disk = open_disk(&cluster, 1);
     let read = |at: u64, len: u64| {
         let mut bytes = vec![0; len as usize];
@@ -176,7 +248,9 @@ fn old_images_cost_no_file() {
     };
     let table = read(tags, data - tags).1;
     let of_kind = |kind: Kind| -> Vec<_> {
-        let is_kind = |(n, tag): &(u64, &[u8])| TagEntry::decode(tag, *n).is_some_and(|entry| entry.tag.kind == kind);
+        let is_kind = |(n, tag): &(u64, &[u8])| {
+            TagEntry::decode(tag, *n).is_some_and(|entry| entry.tag.kind == kind)
+        };
         (0..)
             .zip(table.chunks(64))
             .filter(is_kind)
@@ -195,16 +269,34 @@ fn old_images_cost_no_file() {
         cluster.wait_in_sync();
         // The restart empties the caches, which would hide the images.
         cluster.stop(&[1]);
-        assert!(old.iter().any(|(at, bytes)| read(*at, bytes.len() as u64).1 != *bytes), "{what} did not change");
-        old.iter().for_each(|(at, bytes)| disk.write_all_at(bytes, *at).expect("a write"));
+        assert!(
+            old.iter()
+                .any(|(at, bytes)| read(*at, bytes.len() as u64).1 != *bytes),
+            "{what} did not change"
+        );
+        old.iter()
+            .for_each(|(at, bytes)| disk.write_all_at(bytes, *at).expect("a write"));
         cluster.start(&[1]);
         cluster.wait_in_sync();
-        for (command, codes) in [(&["gc", "start"][..], 0..=0), (&["fsck", "dev", "--repair"], 0..=1)] {
+        for (command, codes) in [
+            (&["gc", "start"][..], 0..=0),
+            (&["fsck", "dev", "--repair"], 0..=1),
+        ] {
             let output = cluster.pulsar(1, command).expect("a command");
-            assert!(codes.contains(&output.code), "{what}: {}{}", output.text, output.errors);
+            assert!(
+                codes.contains(&output.code),
+                "{what}: {}{}",
+                output.text,
+                output.errors
+            );
         }
-        sh(&cluster.mount(1), "head -c 20M /dev/urandom > new; sync new");
-        (1..=3).for_each(|node| assert_eq!(sums(&cluster, node, "big"), before, "{what}, node {node}"));
+        sh(
+            &cluster.mount(1),
+            "head -c 20M /dev/urandom > new; sync new",
+        );
+        (1..=3).for_each(|node| {
+            assert_eq!(sums(&cluster, node, "big"), before, "{what}, node {node}")
+        });
     }
 }
 
@@ -215,10 +307,21 @@ fn repair_rebuilds_destroyed_inodes() {
     cluster.start(&[1, 2, 3]);
     cluster.wait_in_sync();
     cluster.pulsar(1, &["scrub", "start"]).expect("a scrub");
-    cluster.wait_status(2, "the loss is known", PATIENCE, |status| status["problems"][0]["code"] == "blocks_lost");
-    let dry = cluster.pulsar(2, &["fsck", "dev", "--repair", "--dry-run"]).expect("a dry run");
-    assert!(dry.code == 4 && dry.text.contains("would rebuild the directory \"dir\""), "{}{}", dry.text, dry.errors);
-    let output = cluster.pulsar(2, &["fsck", "dev", "--repair"]).expect("a repair");
+    cluster.wait_status(2, "the loss is known", PATIENCE, |status| {
+        status["problems"][0]["code"] == "blocks_lost"
+    });
+    let dry = cluster
+        .pulsar(2, &["fsck", "dev", "--repair", "--dry-run"])
+        .expect("a dry run");
+    assert!(
+        dry.code == 4 && dry.text.contains("would rebuild the directory \"dir\""),
+        "{}{}",
+        dry.text,
+        dry.errors
+    );
+    let output = cluster
+        .pulsar(2, &["fsck", "dev", "--repair"])
+        .expect("a repair");
     assert_eq!(output.code, 1, "{}{}", output.text, output.errors);
     assert_eq!(sums(&cluster, 1, "lost+found/big"), before);
     cluster.wait_healthy();

@@ -27,7 +27,14 @@ pub(crate) fn soon(what: &str, mut holds: impl FnMut() -> bool) {
 #[track_caller]
 pub(crate) fn pulsar(cluster: &RealCluster, node: usize, args: &[&str]) -> String {
     let output = cluster.pulsar(node, args).unwrap_or_else(|e| panic!("{e}"));
-    assert_eq!(output.code, 0, "pulsar {args:?}:\n{}{}\n{}", output.text, output.errors, cluster.logs());
+    assert_eq!(
+        output.code,
+        0,
+        "pulsar {args:?}:\n{}{}\n{}",
+        output.text,
+        output.errors,
+        cluster.logs()
+    );
     output.text
 }
 
@@ -63,20 +70,37 @@ impl Joined {
     }
 
     /// Tries to create a node with a token and a disk.
-    pub(crate) fn with(cluster: &RealCluster, token: &str, name: &str, listen: &str) -> (Joined, Output) {
+    pub(crate) fn with(
+        cluster: &RealCluster,
+        token: &str,
+        name: &str,
+        listen: &str,
+    ) -> (Joined, Output) {
         Joined::make(cluster, token, name, listen, Some("1G"))
     }
 
     /// Like `with`, with a disk of this size or without one.
-    pub(crate) fn make(cluster: &RealCluster, token: &str, name: &str, listen: &str, disk: Option<&str>) -> (Joined, Output) {
+    pub(crate) fn make(
+        cluster: &RealCluster,
+        token: &str,
+        name: &str,
+        listen: &str,
+        disk: Option<&str>,
+    ) -> (Joined, Output) {
         // The cluster searches this directory for running daemons when the test ends.
         let dir = cluster.dir().join(format!("state/joined-{name}"));
         let (config, mount) = (dir.join("pulsar.toml"), dir.join("mnt"));
         fs::create_dir_all(&mount).expect("a directory for the node");
-        let node = Joined { pulsar: cluster.program().to_path_buf(), config, mount };
+        let node = Joined {
+            pulsar: cluster.program().to_path_buf(),
+            config,
+            mount,
+        };
         let at = |name: &str| dir.join(name).display().to_string();
-        let disk: Vec<String> =
-            disk.into_iter().flat_map(|size| ["--disk".into(), format!("{}:{size}", at("disk.img"))]).collect();
+        let disk: Vec<String> = disk
+            .into_iter()
+            .flat_map(|size| ["--disk".into(), format!("{}:{size}", at("disk.img"))])
+            .collect();
         let (state, control) = (at("data"), at("control.sock"));
         let mut args = vec![
             "join",
@@ -105,7 +129,11 @@ impl Joined {
     #[track_caller]
     pub(crate) fn run(&self, args: &[&str]) -> String {
         let output = self.try_run(args);
-        assert_eq!(output.code, 0, "pulsar {args:?}:\n{}{}", output.text, output.errors);
+        assert_eq!(
+            output.code, 0,
+            "pulsar {args:?}:\n{}{}",
+            output.text, output.errors
+        );
         output.text
     }
 }
@@ -144,7 +172,9 @@ impl Load {
     /// Stops the load. Returns the number of files that it wrote.
     pub(crate) fn stop(self) -> u32 {
         self.end.store(true, Ordering::Relaxed);
-        within(SOON, "the load's last file", move || self.thread.join().expect("the load succeeds"))
+        within(SOON, "the load's last file", move || {
+            self.thread.join().expect("the load succeeds")
+        })
     }
 }
 
@@ -158,7 +188,8 @@ pub(crate) fn check(dir: PathBuf, files: u32) {
     assert!(files > 0, "the load wrote nothing");
     within(SOON, "reading all files", move || {
         for file in 0..files {
-            let found = fs::read(dir.join(file.to_string())).unwrap_or_else(|e| panic!("file {file} of {files}: {e}"));
+            let found = fs::read(dir.join(file.to_string()))
+                .unwrap_or_else(|e| panic!("file {file} of {files}: {e}"));
             assert!(found == content(file), "file {file} of {files} differs");
         }
     });
@@ -170,12 +201,18 @@ pub(crate) fn wait_whole(cluster: &RealCluster, node: usize, nodes: usize) {
         let copies = |mirror: &serde_json::Value| {
             let copies = mirror["copies"].as_array().cloned().unwrap_or_default();
             status["filesystems"][0]["copies"] == copies.len()
-                && copies.iter().all(|copy| copy["state"] == "in_sync" && copy["reachable"] == true)
+                && copies
+                    .iter()
+                    .all(|copy| copy["state"] == "in_sync" && copy["reachable"] == true)
         };
         status["data_safe"]["level"] == "ok"
             && status["can_lose_node"]["level"] == "ok"
-            && status["nodes"].as_array().is_some_and(|n| n.len() == nodes && n.iter().all(|n| n["up"] == true))
-            && status["mirrors"].as_array().is_some_and(|mirrors| mirrors.iter().all(copies))
+            && status["nodes"]
+                .as_array()
+                .is_some_and(|n| n.len() == nodes && n.iter().all(|n| n["up"] == true))
+            && status["mirrors"]
+                .as_array()
+                .is_some_and(|mirrors| mirrors.iter().all(copies))
     });
 }
 
@@ -183,23 +220,37 @@ pub(crate) fn wait_whole(cluster: &RealCluster, node: usize, nodes: usize) {
 pub(crate) fn address(cluster: &RealCluster, by: usize, name: &str) -> String {
     let status = cluster.status(by).expect("a status");
     let nodes = status["nodes"].as_array().expect("nodes").iter();
-    nodes.filter(|n| n["name"] == name).filter_map(|n| n["addr"].as_str()).next().expect("its address").to_owned()
+    nodes
+        .filter(|n| n["name"] == name)
+        .filter_map(|n| n["addr"].as_str())
+        .next()
+        .expect("its address")
+        .to_owned()
 }
 
 /// An address at which no process listens.
 pub(crate) fn free_address() -> String {
     // Outgoing connections never take these ports.
     let port = || 10_000 + RandomState::new().hash_one(()) % 22_000;
-    let is_free = |address: &String| std::net::UdpSocket::bind(address).is_ok() && std::net::TcpListener::bind(address).is_ok();
-    std::iter::repeat_with(|| format!("127.0.0.1:{}", port())).find(is_free).expect("the search is endless")
+    let is_free = |address: &String| {
+        std::net::UdpSocket::bind(address).is_ok() && std::net::TcpListener::bind(address).is_ok()
+    };
+    std::iter::repeat_with(|| format!("127.0.0.1:{}", port()))
+        .find(is_free)
+        .expect("the search is endless")
 }
 
 pub(crate) const LONG: Duration = Duration::from_secs(120);
 /// Runs shell commands at the same time. Fails if any of them does.
 pub(crate) fn together(what: Vec<(PathBuf, String)>) {
-    let threads: Vec<_> = what.into_iter().map(|(dir, line)| std::thread::spawn(move || sh(&dir, &line))).collect();
+    let threads: Vec<_> = what
+        .into_iter()
+        .map(|(dir, line)| std::thread::spawn(move || sh(&dir, &line)))
+        .collect();
     for thread in threads {
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     }
 }
 
@@ -211,11 +262,25 @@ pub(crate) fn write_synced(path: &Path, bytes: &[u8]) {
 
 /// The events of all nodes that contain a word.
 pub(crate) fn events_with(cluster: &RealCluster, word: &str) -> Vec<String> {
-    let events = (1..=3).map(|n| cluster.pulsar(n, &["events"]).expect("pulsar events runs").text.to_lowercase());
-    events.flat_map(|e| e.lines().filter(|l| l.contains(word)).map(str::to_owned).collect::<Vec<_>>()).collect()
+    let events = (1..=3).map(|n| {
+        cluster
+            .pulsar(n, &["events"])
+            .expect("pulsar events runs")
+            .text
+            .to_lowercase()
+    });
+    events
+        .flat_map(|e| {
+            e.lines()
+                .filter(|l| l.contains(word))
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
+        })
+        .collect()
 }
 
-/// Like `events_with`, but waits until there are some, because nodes collect reports of damage for a moment.
+/// Like `events_with`, but waits until there are some, because nodes collect reports of damage for
+/// a moment.
 #[track_caller]
 pub(crate) fn wait_events(cluster: &RealCluster, word: &str) -> Vec<String> {
     let begun = clock();
@@ -224,7 +289,11 @@ pub(crate) fn wait_events(cluster: &RealCluster, word: &str) -> Vec<String> {
         if !events.is_empty() {
             return events;
         }
-        assert!(clock() < begun + LONG, "no event says '{word}'\n{}", cluster.logs());
+        assert!(
+            clock() < begun + LONG,
+            "no event says '{word}'\n{}",
+            cluster.logs()
+        );
         pause(begun);
     }
 }

@@ -15,7 +15,10 @@ fn a_containers_root_owns_only_its_users() {
         nsenter -U -t $box sh -ec 'touch n1/box/own; chown 33:42 n1/box/own; chmod 640 n2/box/own; touch -d @1 n2/box/own
             chown 7:7 n3/box/own; if chown 0 n1/box/foreign || chmod 777 n2/box/foreign; then exit 1; fi'
         stat -c '%u:%g %a %Y' n1/box/own";
-    assert_eq!(sh(cluster.dir(), &format!("{BOX}\n{line}")), "200007:200007 640 1\n");
+    assert_eq!(
+        sh(cluster.dir(), &format!("{BOX}\n{line}")),
+        "200007:200007 640 1\n"
+    );
 }
 
 #[test]
@@ -25,7 +28,8 @@ fn id_mapped_mounts_translate_owners() {
         return harness::skip("Linux before 6.12 maps no ids for FUSE");
     }
     let cluster = RealCluster::up(&Options::default());
-    // The calls are `open_tree`, `mount_setattr` and `move_mount`. Debian's `mount` does not know them yet.
+    // The calls are `open_tree`, `mount_setattr` and `move_mount`. Debian's `mount` does not know
+    // them yet.
     let program = "import ctypes, os, struct, sys
 call = ctypes.CDLL(None).syscall
 tree = call(428, -100, b'n1', 1)
@@ -45,12 +49,22 @@ assert call(429, tree, b'', -100, b'state/mapped', 4) == 0";
         stat -c '%u:%g %a' n2/made n2/file n2/foreign",
         cluster.program().display()
     );
-    assert_eq!(sh(cluster.dir(), &format!("{BOX}\n{line}")), "5\n0:8 2775\n5:8 600\n1000:1001 654\n");
+    assert_eq!(
+        sh(cluster.dir(), &format!("{BOX}\n{line}")),
+        "5\n0:8 2775\n5:8 600\n1000:1001 654\n"
+    );
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn binds_return_after_a_stop() {
     let cluster = RealCluster::up(&Options::default());
-    sh(cluster.dir(), &format!("PULSAR='{}'\n{}", cluster.program().display(), include_str!("binds.sh")));
+    sh(
+        cluster.dir(),
+        &format!(
+            "PULSAR='{}'\n{}",
+            cluster.program().display(),
+            include_str!("binds.sh")
+        ),
+    );
 }

@@ -1,4 +1,5 @@
-//! Daemons that crash while programs use their mounts. `PULSAR_CRASHES` sets the number of crashes under load.
+//! Daemons that crash while programs use their mounts. `PULSAR_CRASHES` sets the number of crashes
+//! under load.
 
 use crate::blocking::{crash_at_once, worker};
 use crate::common::*;
@@ -26,7 +27,12 @@ fn errno<T>(result: io::Result<T>) -> Option<i32> {
 }
 
 fn append_only(path: &Path, flags: i32) -> File {
-    File::options().append(true).create(true).custom_flags(flags).open(path).expect("a file")
+    File::options()
+        .append(true)
+        .create(true)
+        .custom_flags(flags)
+        .open(path)
+        .expect("a file")
 }
 
 /// The last node that closes a replaced file frees it.
@@ -36,7 +42,10 @@ fn readers_lose_nothing_in_a_crash() {
     let cluster = RealCluster::up(&harness::cluster::Options::default());
     sh(&cluster.mount(2), "echo old >file; sync file .");
     let old = File::open(cluster.mount(1).join("file")).expect("a file");
-    sh(&cluster.mount(2), "echo new >next; mv next file; sync file .");
+    sh(
+        &cluster.mount(2),
+        "echo new >next; mv next file; sync file .",
+    );
     drop(old);
     std::thread::sleep(Duration::from_millis(200));
     crash_at_once(&cluster, 1);
@@ -44,13 +53,17 @@ fn readers_lose_nothing_in_a_crash() {
     assert_eq!(pulsar(&cluster, 1, &["losses"]).trim(), "no losses");
 }
 
-/// semantics.md: "Descriptors and working directories survive `pulsar restart` and a crash of `pulsard`."
+/// semantics.md: "Descriptors and working directories survive `pulsar restart` and a crash of
+/// `pulsard`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn files_and_locks_survive_a_crash() {
     let Some(cluster) = cluster() else { return };
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
-    sh(&mount, "mkdir d; touch d/a d/b; echo old | tee read > reread; echo kept > removed");
+    sh(
+        &mount,
+        "mkdir d; touch d/a d/b; echo old | tee read > reread; echo kept > removed",
+    );
     let [read, mut removed] = ["read", "removed"].map(|name| open(&mount.join(name)));
     let mut kept = locked(&mount.join("kept"));
     // The loss of this lock blocks its program.
@@ -62,21 +75,46 @@ fn files_and_locks_survive_a_crash() {
     // The new daemon must give its descriptor keeper all that it has inherited.
     pulsar(&cluster, 1, &["restart"]);
     for text in ["new", "two"] {
-        removed.write_all(text.as_bytes()).and_then(|()| removed.sync_all()).expect("a write");
+        removed
+            .write_all(text.as_bytes())
+            .and_then(|()| removed.sync_all())
+            .expect("a write");
         // These reads fill the kernel's cache, and change access times.
         contents(&removed).expect("a read");
         sh(&mount, "cat reread");
-        crash(&cluster, || drop(sh(&other, &format!("echo {text} | tee read > reread; flock visited true"))));
-        assert_eq!(contents(&read).expect("a read"), format!("{text}\n").as_bytes());
+        crash(&cluster, || {
+            drop(sh(
+                &other,
+                &format!("echo {text} | tee read > reread; flock visited true"),
+            ))
+        });
+        assert_eq!(
+            contents(&read).expect("a read"),
+            format!("{text}\n").as_bytes()
+        );
         assert_eq!(sh(&mount, "cat reread"), format!("{text}\n"));
     }
     pulsar(&cluster, 2, &["gc", "start"]);
-    assert_eq!(contents(&removed).expect("the removed file"), b"kept\nnewtwo");
+    assert_eq!(
+        contents(&removed).expect("the removed file"),
+        b"kept\nnewtwo"
+    );
     assert_eq!(listing.flatten().count(), 2);
-    assert_eq!(visited.ask("write 0 unprotected"), Err(libc::EIO), "another node has held this lock");
-    soon("the lost lock has a file and a holder", || pulsar(&cluster, 2, &["losses"]).contains("  /visited, locked by process "));
-    assert!(pulsar(&cluster, 2, &["losses"]).contains("locks on 1 file(s) of file system dev: pulsard crashed"));
-    soon("the status names the refused holder", || pulsar(&cluster, 3, &["status"]).contains("it has lost a lock"));
+    assert_eq!(
+        visited.ask("write 0 unprotected"),
+        Err(libc::EIO),
+        "another node has held this lock"
+    );
+    soon("the lost lock has a file and a holder", || {
+        pulsar(&cluster, 2, &["losses"]).contains("  /visited, locked by process ")
+    });
+    assert!(
+        pulsar(&cluster, 2, &["losses"])
+            .contains("locks on 1 file(s) of file system dev: pulsard crashed")
+    );
+    soon("the status names the refused holder", || {
+        pulsar(&cluster, 3, &["status"]).contains("it has lost a lock")
+    });
     kept.write_all(b"still locked").expect("a write");
     sh(&other, "! flock -n kept true");
     drop(kept);
@@ -84,31 +122,59 @@ fn files_and_locks_survive_a_crash() {
 
     // This process dies while the daemon is down, and its parent collects it only later.
     let mut doomed = Command::new("sh");
-    let doomed = doomed.args(["-ec", "exec 9<kept; flock 9; echo; exec sleep 600"]).current_dir(&mount).stdout(Stdio::piped());
+    let doomed = doomed
+        .args(["-ec", "exec 9<kept; flock 9; echo; exec sleep 600"])
+        .current_dir(&mount)
+        .stdout(Stdio::piped());
     let mut doomed = doomed.spawn().expect("a shell");
-    doomed.stdout.take().expect("a pipe").read_exact(&mut [0]).expect("it has the lock");
+    doomed
+        .stdout
+        .take()
+        .expect("a pipe")
+        .read_exact(&mut [0])
+        .expect("it has the lock");
     crash(&cluster, || doomed.kill().expect("it can be killed"));
     sh(&other, "flock -w 60 kept true");
     doomed.wait().expect("its end");
 
     // The daemon inherits this shell's file, and must not keep it.
-    let node = format!("{} --config {}", cluster.program().display(), cluster.config(1).display());
-    let kill = format!("kill -9 $(cut -d' ' -f1 {}/state/n1/data/pulsard.pid)", cluster.dir().display());
-    assert_eq!(sh(&mount.join("d"), &format!("exec 7<../read; {kill}; {node} start >/dev/null; ls; cat <&7")), "a\nb\ntwo\n");
+    let node = format!(
+        "{} --config {}",
+        cluster.program().display(),
+        cluster.config(1).display()
+    );
+    let kill = format!(
+        "kill -9 $(cut -d' ' -f1 {}/state/n1/data/pulsard.pid)",
+        cluster.dir().display()
+    );
+    assert_eq!(
+        sh(
+            &mount.join("d"),
+            &format!("exec 7<../read; {kill}; {node} start >/dev/null; ls; cat <&7")
+        ),
+        "a\nb\ntwo\n"
+    );
     drop((read, removed, visited));
     // For a moment after a crash, the daemon itself looks at the files that were open.
-    sh(cluster.dir(), "timeout 20 sh -c 'until umount n1; do sleep 0.1; done'");
+    sh(
+        cluster.dir(),
+        "timeout 20 sh -c 'until umount n1; do sleep 0.1; done'",
+    );
     cluster.fsck(2);
 }
 
 /// semantics.md: "Only `fsync` clears the report of a loss."
-/// semantics.md: "A descriptor that could read the file returns `EIO` until you close it, and its mappings raise `SIGBUS`."
+/// semantics.md: "A descriptor that could read the file returns `EIO` until you close it, and its
+/// mappings raise `SIGBUS`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_crash_reports_what_it_loses() {
     let Some(cluster) = cluster() else { return };
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
-    sh(&mount, "mkdir names; echo old | tee log both draft > closed");
+    sh(
+        &mount,
+        "mkdir names; echo old | tee log both draft > closed",
+    );
     pulsar(&cluster, 1, &["sync"]);
     let crash = || {
         crash_at_once(&cluster, 1);
@@ -116,25 +182,47 @@ fn a_crash_reports_what_it_loses() {
         pulsar(&cluster, 1, &["losses", "ack"]);
     };
     fs::write(mount.join("draft"), "lost").expect("a write");
-    let [mut log, mut closed, mut new] = ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
+    let [mut log, mut closed, mut new] =
+        ["log", "closed", "names/new"].map(|name| append_only(&mount.join(name), 0));
     let mut both = locked(&mount.join("both"));
-    [&mut log, &mut closed, &mut both].into_iter().for_each(|file| file.write_all(b"lost").expect("a write"));
+    [&mut log, &mut closed, &mut both]
+        .into_iter()
+        .for_each(|file| file.write_all(b"lost").expect("a write"));
     drop(closed);
     crash();
-    // None of these clears a report: the closes of a child, the close of a later writer, a restart and another crash.
+    // None of these clears a report: the closes of a child, the close of a later writer, a restart
+    // and another crash.
     sh(&mount, ": >>closed");
     pulsar(&cluster, 1, &["restart"]);
     crash();
     let sync = |name: &str| errno(File::open(mount.join(name)).and_then(|file| file.sync_all()));
-    assert_eq!(["closed", "closed", "names", "names"].map(sync), [Some(libc::EIO), None, Some(libc::EIO), None]);
-    assert_eq!(errno(fs::rename(mount.join("draft"), mount.join("published"))), Some(libc::EIO));
+    assert_eq!(
+        ["closed", "closed", "names", "names"].map(sync),
+        [Some(libc::EIO), None, Some(libc::EIO), None]
+    );
+    assert_eq!(
+        errno(fs::rename(mount.join("draft"), mount.join("published"))),
+        Some(libc::EIO)
+    );
     assert_eq!(sync("draft"), Some(libc::EIO));
 
     log.write_all(b"more").expect("a write");
-    assert_eq!([errno(log.sync_all()), errno(log.sync_all())], [Some(libc::EIO), None]);
-    assert_eq!([errno(contents(&both)), errno(both.write(b"more"))], [Some(libc::EIO); 2]);
-    assert_eq!(sh(&other, "flock -n both echo unlocked || cat both log"), "old\nold\nmore");
-    sh(cluster.dir(), "grep 'data of /closed .* is lost' state/n1/data/pulsard.log");
+    assert_eq!(
+        [errno(log.sync_all()), errno(log.sync_all())],
+        [Some(libc::EIO), None]
+    );
+    assert_eq!(
+        [errno(contents(&both)), errno(both.write(b"more"))],
+        [Some(libc::EIO); 2]
+    );
+    assert_eq!(
+        sh(&other, "flock -n both echo unlocked || cat both log"),
+        "old\nold\nmore"
+    );
+    sh(
+        cluster.dir(),
+        "grep 'data of /closed .* is lost' state/n1/data/pulsard.log",
+    );
 
     // The lost file's descriptor stays stale, whether or not one of these files gets its number.
     sh(&mount, "cd names; seq 300 | xargs touch");
@@ -151,15 +239,26 @@ fn a_crash_reports_what_it_loses() {
 #[ignore = "needs root and /dev/fuse"]
 fn programs_outlive_crashes() {
     let Some(cluster) = cluster() else { return };
-    let crashes = std::env::var("PULSAR_CRASHES").map_or(6, |count| count.parse().expect("a number"));
+    let crashes =
+        std::env::var("PULSAR_CRASHES").map_or(6, |count| count.parse().expect("a number"));
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
-    sh(&mount, "mkdir many; cd many; for n in $(seq 0 999); do echo $n > $n; done; touch ../log; head -c 8 /dev/zero > ../count");
+    sh(
+        &mount,
+        "mkdir many; cd many; for n in $(seq 0 999); do echo $n > $n; done; touch ../log; head -c \
+         8 /dev/zero > ../count",
+    );
     pulsar(&cluster, 1, &["sync"]);
-    let files: Vec<File> = (0..1000).map(|n| open(&mount.join(format!("many/{n}")))).collect();
-    let (done, mut log) = (AtomicBool::new(false), append_only(&mount.join("log"), libc::O_DSYNC));
+    let files: Vec<File> = (0..1000)
+        .map(|n| open(&mount.join(format!("many/{n}"))))
+        .collect();
+    let (done, mut log) = (
+        AtomicBool::new(false),
+        append_only(&mount.join("log"), libc::O_DSYNC),
+    );
     let rounds = || (1u64..).take_while(|_| !done.load(Ordering::Relaxed));
     let reads @ [of_count, of_many] = &[AtomicU64::new(0), AtomicU64::new(0)];
-    // A read that is in flight in two crashes fails by design, so each reader ends its read between them.
+    // A read that is in flight in two crashes fails by design, so each reader ends its read between
+    // them.
     let crash_and_continue = |_| {
         crash(&cluster, || ());
         for count in reads {
@@ -168,10 +267,18 @@ fn programs_outlive_crashes() {
         }
     };
     let (acknowledged, longest) = std::thread::scope(|scope| {
-        let appending = scope.spawn(|| rounds().filter(|n| log.write(format!("{n}\n").as_bytes()).is_ok()).collect::<Vec<_>>());
-        // Reads of a file that another node changes make the daemon's own threads wait in the kernel.
+        let appending = scope.spawn(|| {
+            rounds()
+                .filter(|n| log.write(format!("{n}\n").as_bytes()).is_ok())
+                .collect::<Vec<_>>()
+        });
+        // Reads of a file that another node changes make the daemon's own threads wait in the
+        // kernel.
         scope.spawn(|| {
-            let theirs = File::options().write(true).open(other.join("count")).expect("a file");
+            let theirs = File::options()
+                .write(true)
+                .open(other.join("count"))
+                .expect("a file");
             let ours = File::open(mount.join("count")).expect("a file");
             for n in rounds() {
                 theirs.write_all_at(&n.to_le_bytes(), 0).expect("a write");
@@ -182,22 +289,44 @@ fn programs_outlive_crashes() {
         let reading = scope.spawn(|| {
             let timed_read = |n: u64| {
                 let (began, n) = (clock(), n as usize % files.len());
-                assert_eq!(contents(&files[n]).expect("a read"), format!("{n}\n").as_bytes());
+                assert_eq!(
+                    contents(&files[n]).expect("a read"),
+                    format!("{n}\n").as_bytes()
+                );
                 of_many.fetch_add(1, Ordering::Relaxed);
                 clock() - began
             };
             rounds().map(timed_read).max().unwrap_or(Duration::ZERO)
         });
-        let crashing = scope.spawn(|| (0..crashes).for_each(crash_and_continue)).join();
+        let crashing = scope
+            .spawn(|| (0..crashes).for_each(crash_and_continue))
+            .join();
         done.store(true, Ordering::Relaxed);
         crashing.expect("all crashes end");
-        (appending.join().expect("its end"), reading.join().unwrap_or_else(|_| panic!("{}", cluster.logs())))
+        (
+            appending.join().expect("its end"),
+            reading
+                .join()
+                .unwrap_or_else(|_| panic!("{}", cluster.logs())),
+        )
     });
-    let found: Vec<u64> = sh(&other, "cat log").lines().map(|line| line.parse().expect("a whole record")).collect();
-    assert!(found.is_sorted_by(|a, b| a < b), "a record was written twice");
+    let found: Vec<u64> = sh(&other, "cat log")
+        .lines()
+        .map(|line| line.parse().expect("a whole record"))
+        .collect();
+    assert!(
+        found.is_sorted_by(|a, b| a < b),
+        "a record was written twice"
+    );
     let found = BTreeSet::from_iter(found);
-    assert!(!acknowledged.is_empty() && acknowledged.iter().all(|record| found.contains(record)), "a record is lost");
-    println!("{crashes} crashes, {} records; the longest pause was {longest:?}", acknowledged.len());
+    assert!(
+        !acknowledged.is_empty() && acknowledged.iter().all(|record| found.contains(record)),
+        "a record is lost"
+    );
+    println!(
+        "{crashes} crashes, {} records; the longest pause was {longest:?}",
+        acknowledged.len()
+    );
     cluster.fsck(2);
 }
 
@@ -206,13 +335,19 @@ fn programs_outlive_crashes() {
 fn no_program_waits_forever() {
     let Some(cluster) = cluster() else { return };
     let set_hold = |node: usize, seconds: u32| {
-        sh(cluster.dir(), &format!("sed -i '1i hold_s = {seconds}' state/n{node}/pulsar.toml"));
+        sh(
+            cluster.dir(),
+            &format!("sed -i '1i hold_s = {seconds}' state/n{node}/pulsar.toml"),
+        );
         pulsar(&cluster, node, &["restart"]);
     };
     set_hold(1, 3600);
     sh(cluster.dir(), "echo here > n1/file; sync n1/file");
     crash(&cluster, || {
-        sh(cluster.dir(), "timeout 1 mkdir n1/killed || status=$?; [ $status = 124 ]");
+        sh(
+            cluster.dir(),
+            "timeout 1 mkdir n1/killed || status=$?; [ $status = 124 ]",
+        );
         sh(cluster.dir(), "umount n1");
     });
     assert_eq!(sh(cluster.dir(), "ls n1"), "file\n");
@@ -221,7 +356,10 @@ fn no_program_waits_forever() {
     cluster.verb("crash", &[2]);
     let path = cluster.mount(2).join("other");
     let failed = within(SOON, "the holder's end", move || errno(File::create(path)));
-    assert!(matches!(failed, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{failed:?}");
+    assert!(
+        matches!(failed, Some(libc::ENOTCONN | libc::ECONNABORTED)),
+        "{failed:?}"
+    );
     cluster.start(&[2]);
     assert_eq!(sh(cluster.dir(), "cat n2/file"), "here\n");
 }

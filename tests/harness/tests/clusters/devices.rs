@@ -1,5 +1,5 @@
-//! Clusters on block devices, created with the commands of the README: `init`, `join` and `disk add`. Loop devices replace
-//! the disks. The tests need root and /dev/fuse. `ci` runs them.
+//! Clusters on block devices, created with the commands of the README: `init`, `join` and
+//! `disk add`. Loop devices replace the disks. The tests need root and /dev/fuse. `ci` runs them.
 
 use harness::cluster::{Output, clock, pulsar, run, sh};
 use std::fs;
@@ -13,7 +13,8 @@ const COMMAND_TIME: Duration = Duration::from_secs(90);
 /// Number of sectors before the first partition.
 const PARTITION_START: u32 = 2048;
 
-/// Several nodes on this machine, with their loop devices. Each node has its own settings, state and mount.
+/// Several nodes on this machine, with their loop devices. Each node has its own settings, state
+/// and mount.
 struct Machines {
     dir: PathBuf,
     loops: Vec<String>,
@@ -21,23 +22,40 @@ struct Machines {
 
 impl Machines {
     fn new() -> Machines {
-        assert!(nix::unistd::Uid::effective().is_root(), "these tests need root privileges: run them with sudo");
+        assert!(
+            nix::unistd::Uid::effective().is_root(),
+            "these tests need root privileges: run them with sudo"
+        );
         let base = harness::cluster::base();
-        let dir = tempfile::Builder::new().prefix("pulsar-devices.").tempdir_in(base).expect("a directory for the test");
-        Machines { dir: dir.keep(), loops: Vec::new() }
+        let dir = tempfile::Builder::new()
+            .prefix("pulsar-devices.")
+            .tempdir_in(base)
+            .expect("a directory for the test");
+        Machines {
+            dir: dir.keep(),
+            loops: Vec::new(),
+        }
     }
 
     /// Creates the image of a disk.
     fn image(&self, name: &str) -> PathBuf {
         let path = self.dir.join(name);
-        fs::File::create(&path).and_then(|file| file.set_len(1 << 30)).expect("an image");
+        fs::File::create(&path)
+            .and_then(|file| file.set_len(1 << 30))
+            .expect("an image");
         path
     }
 
     /// Attaches an image to a free loop device.
     fn attach(&mut self, image: &Path) -> String {
-        let device = sh(&self.dir, &format!("losetup -P -f --show '{}'", image.display())).trim().to_owned();
-        // Some kernels do not read partition tables by themselves. `partx` reports an error if there is no table.
+        let device = sh(
+            &self.dir,
+            &format!("losetup -P -f --show '{}'", image.display()),
+        )
+        .trim()
+        .to_owned();
+        // Some kernels do not read partition tables by themselves. `partx` reports an error if
+        // there is no table.
         sh(&self.dir, &format!("partx -u {device} 2>&1 || true"));
         self.loops.push(device.clone());
         device
@@ -70,7 +88,11 @@ impl Machines {
     /// Runs `pulsar` for a node.
     fn try_pulsar(&self, node: usize, args: &[&str]) -> Output {
         let mut command = Command::new(pulsar());
-        command.arg("--config").arg(self.dir.join(format!("n{node}.toml"))).args(args).current_dir(&self.dir);
+        command
+            .arg("--config")
+            .arg(self.dir.join(format!("n{node}.toml")))
+            .args(args)
+            .current_dir(&self.dir);
         run(command, COMMAND_TIME).expect("pulsar ends in time")
     }
 
@@ -78,7 +100,14 @@ impl Machines {
     #[track_caller]
     fn pulsar(&self, node: usize, args: &[&str]) -> String {
         let output = self.try_pulsar(node, args);
-        assert_eq!(output.code, 0, "n{node}: pulsar {}: {}{}", args.join(" "), output.text, output.errors);
+        assert_eq!(
+            output.code,
+            0,
+            "n{node}: pulsar {}: {}{}",
+            args.join(" "),
+            output.text,
+            output.errors
+        );
         output.text
     }
 
@@ -86,27 +115,56 @@ impl Machines {
     #[track_caller]
     fn refused(&self, node: usize, args: &[&str]) -> String {
         let output = self.try_pulsar(node, args);
-        assert_ne!(output.code, 0, "n{node}: pulsar {} was not refused: {}", args.join(" "), output.text);
+        assert_ne!(
+            output.code,
+            0,
+            "n{node}: pulsar {} was not refused: {}",
+            args.join(" "),
+            output.text
+        );
         output.errors
     }
 
     /// The arguments of `init` and `join` for a node, except for its disks.
     fn place(&self, node: usize) -> Vec<String> {
         // Any connection may take a port from 32768 on, before the daemon has started.
-        let mut ports = (0..2000).map(|n| format!("127.0.0.1:{}", 30_000 + (std::process::id() * 8 + node as u32 + n) % 2000));
-        let is_free = |port: &String| std::net::UdpSocket::bind(port).is_ok() && std::net::TcpListener::bind(port).is_ok();
+        let mut ports = (0..2000).map(|n| {
+            format!(
+                "127.0.0.1:{}",
+                30_000 + (std::process::id() * 8 + node as u32 + n) % 2000
+            )
+        });
+        let is_free = |port: &String| {
+            std::net::UdpSocket::bind(port).is_ok() && std::net::TcpListener::bind(port).is_ok()
+        };
         let port = ports.find(is_free).expect("a free port");
         let path = |name: &str| self.dir.join(format!("{name}{node}")).display().to_string();
-        let places = ["--state-dir".into(), path("state"), "--control".into(), path("control")];
-        ["--name".into(), format!("n{node}"), "--listen".into(), port].into_iter().chain(places).collect()
+        let places = [
+            "--state-dir".into(),
+            path("state"),
+            "--control".into(),
+            path("control"),
+        ];
+        ["--name".into(), format!("n{node}"), "--listen".into(), port]
+            .into_iter()
+            .chain(places)
+            .collect()
     }
 
     /// Creates and starts a node, with or without a disk.
     #[track_caller]
     fn add(&self, node: usize, disk: Option<&str>) {
         let place = self.place(node);
-        let token = if node == 1 { String::new() } else { self.pulsar(1, &["token"]).trim().to_owned() };
-        let mut words = if node == 1 { vec!["init"] } else { vec!["join", &token] };
+        let token = if node == 1 {
+            String::new()
+        } else {
+            self.pulsar(1, &["token"]).trim().to_owned()
+        };
+        let mut words = if node == 1 {
+            vec!["init"]
+        } else {
+            vec!["join", &token]
+        };
         words.extend(place.iter().map(String::as_str));
         words.extend(disk.into_iter().flat_map(|disk| ["--disk", disk]));
         words.push("--start");
@@ -125,7 +183,9 @@ impl Machines {
     /// Waits until a node reports that the cluster is healthy.
     #[track_caller]
     fn wait_well(&self, node: usize) {
-        wait("all is well", || self.try_pulsar(node, &["status", "-x"]).code == 0);
+        wait("all is well", || {
+            self.try_pulsar(node, &["status", "-x"]).code == 0
+        });
     }
 }
 
@@ -140,11 +200,18 @@ fn wait(what: &str, is_so: impl Fn() -> bool) {
 
 impl Drop for Machines {
     fn drop(&mut self) {
-        let nodes: Vec<usize> = (1..10).filter(|node| self.dir.join(format!("n{node}.toml")).exists()).collect();
+        let nodes: Vec<usize> = (1..10)
+            .filter(|node| self.dir.join(format!("n{node}.toml")).exists())
+            .collect();
         for node in nodes {
-            let _ = nix::mount::umount2(&self.mount(node), nix::mount::MntFlags::MNT_FORCE | nix::mount::MntFlags::MNT_DETACH);
+            let _ = nix::mount::umount2(
+                &self.mount(node),
+                nix::mount::MntFlags::MNT_FORCE | nix::mount::MntFlags::MNT_DETACH,
+            );
             let mut stop = Command::new(pulsar());
-            stop.arg("--config").arg(self.dir.join(format!("n{node}.toml"))).arg("stop");
+            stop.arg("--config")
+                .arg(self.dir.join(format!("n{node}.toml")))
+                .arg("stop");
             let _ = run(stop, COMMAND_TIME);
         }
         for device in &self.loops {
@@ -161,13 +228,18 @@ impl Drop for Machines {
 
 /// Writes an MBR partition table with one partition that extends to the end.
 fn partition(image: &Path) {
-    let sectors = u32::try_from(fs::metadata(image).expect("the image").len() / 512).expect("a small image");
+    let sectors =
+        u32::try_from(fs::metadata(image).expect("the image").len() / 512).expect("a small image");
     let mut table = [0; 512];
     table[446 + 4] = 0x83;
     table[446 + 8..446 + 12].copy_from_slice(&PARTITION_START.to_le_bytes());
     table[446 + 12..446 + 16].copy_from_slice(&(sectors - PARTITION_START).to_le_bytes());
     table[510..].copy_from_slice(&[0x55, 0xaa]);
-    fs::OpenOptions::new().write(true).open(image).and_then(|mut file| file.write_all(&table)).expect("a partition table");
+    fs::OpenOptions::new()
+        .write(true)
+        .open(image)
+        .and_then(|mut file| file.write_all(&table))
+        .expect("a partition table");
 }
 
 #[test]
@@ -184,7 +256,9 @@ fn disks_are_found_under_new_names() {
     machines.pulsar(1, &["mkfs", "data"]);
     let contents: Vec<u8> = (0..3_000_000u32).map(|i| (i / 5) as u8).collect();
     let mut file = fs::File::create(machines.mounted(1).join("file")).expect("a file");
-    file.write_all(&contents).and_then(|()| file.sync_all()).expect("it is written");
+    file.write_all(&contents)
+        .and_then(|()| file.sync_all())
+        .expect("it is written");
     drop(file);
     assert!(fs::read(machines.mounted(2).join("file")).expect("the file exists") == contents);
     machines.wait_well(1);
@@ -205,9 +279,16 @@ fn disks_are_found_under_new_names() {
     }
     machines.wait_well(1);
     machines.wait_well(2);
-    assert!(machines.pulsar(1, &["events"]).contains("its label was found there"));
+    assert!(
+        machines
+            .pulsar(1, &["events"])
+            .contains("its label was found there")
+    );
     for node in 1..=2 {
-        assert!(fs::read(machines.mount(node).join("file")).expect("the file exists") == contents, "n{node} reads wrong bytes");
+        assert!(
+            fs::read(machines.mount(node).join("file")).expect("the file exists") == contents,
+            "n{node} reads wrong bytes"
+        );
     }
 }
 
@@ -226,10 +307,19 @@ fn disks_that_swap_names_keep_working() {
     for device in &devices {
         sh(&machines.dir, &format!("losetup -d {device}"));
     }
-    sh(&machines.dir, &format!("losetup {} two; losetup {} one", devices[0], devices[1]));
+    sh(
+        &machines.dir,
+        &format!("losetup {} two; losetup {} one", devices[0], devices[1]),
+    );
     machines.pulsar(1, &["start"]);
-    wait("the file is there again", || fs::read(&file).is_ok_and(|found| found == vec![7; 3_000_000]));
-    assert!(!machines.pulsar(1, &["disk", "list", "--json"]).contains("\"missing\""));
+    wait("the file is there again", || {
+        fs::read(&file).is_ok_and(|found| found == vec![7; 3_000_000])
+    });
+    assert!(
+        !machines
+            .pulsar(1, &["disk", "list", "--json"])
+            .contains("\"missing\"")
+    );
 }
 
 /// A digest of a file's contents.
@@ -253,14 +343,20 @@ fn disks_with_contents_are_refused_by_name() {
         machines.try_pulsar(1, &words)
     };
     let refused = init(&machines, &["--disk", &disk]);
-    assert!(refused.code != 0 && refused.errors.contains("ext4, named backup"), "{refused:?}");
+    assert!(
+        refused.code != 0 && refused.errors.contains("ext4, named backup"),
+        "{refused:?}"
+    );
     // A disk that is in use must always be refused.
     let mounted = machines.mount(9);
     fs::create_dir_all(&mounted).expect("a directory");
     sh(&machines.dir, &format!("mount -o ro {disk} mnt9"));
     let refused = init(&machines, &["--disk", &disk, "--overwrite"]);
     sh(&machines.dir, "umount mnt9");
-    assert!(refused.code != 0 && refused.errors.contains(&format!("{disk} is mounted at")), "{refused:?}");
+    assert!(
+        refused.code != 0 && refused.errors.contains(&format!("{disk} is mounted at")),
+        "{refused:?}"
+    );
     for (wrong, hint) in [
         ("file", "file:100G"),
         ("file:5X", "'5X' is not a size"),
@@ -268,9 +364,15 @@ fn disks_with_contents_are_refused_by_name() {
         ("file:1M", "too small"),
     ] {
         let refused = init(&machines, &["--disk", wrong]);
-        assert!(refused.code != 0 && refused.errors.contains(hint), "{wrong}: {refused:?}");
+        assert!(
+            refused.code != 0 && refused.errors.contains(hint),
+            "{wrong}: {refused:?}"
+        );
     }
-    sh(&machines.dir, "test ! -e n1.toml -a ! -e file -a ! -e state1/identity");
+    sh(
+        &machines.dir,
+        "test ! -e n1.toml -a ! -e file -a ! -e state1/identity",
+    );
     assert_eq!(digest(&image), before);
 
     // The same command succeeds after the failed attempts.
@@ -278,7 +380,10 @@ fn disks_with_contents_are_refused_by_name() {
     assert_eq!(made.code, 0, "{made:?}");
     assert_ne!(digest(&image), before);
     let again = init(&machines, &["--disk", &disk, "--overwrite"]);
-    assert!(again.code != 0 && again.errors.contains("already node n1 of cluster pulsar"), "{again:?}");
+    assert!(
+        again.code != 0 && again.errors.contains("already node n1 of cluster pulsar"),
+        "{again:?}"
+    );
 }
 
 #[test]
@@ -286,31 +391,65 @@ fn disks_with_contents_are_refused_by_name() {
 fn a_refused_command_adds_no_disk() {
     let machines = Machines::new();
     machines.add(1, Some("first:1G"));
-    sh(&machines.dir, "cp n1.toml before; truncate -s 1G swap; mkswap -q swap; truncate -s 100M small");
-    assert!(machines.refused(1, &["disk", "add", "swap"]).contains("swap space"));
-    assert!(machines.refused(1, &["disk", "add", "first"]).contains("already"));
-    assert!(machines.refused(1, &["disk", "replace", "d1", "new:1G"]).contains("d1 works"));
+    sh(
+        &machines.dir,
+        "cp n1.toml before; truncate -s 1G swap; mkswap -q swap; truncate -s 100M small",
+    );
+    assert!(
+        machines
+            .refused(1, &["disk", "add", "swap"])
+            .contains("swap space")
+    );
+    assert!(
+        machines
+            .refused(1, &["disk", "add", "first"])
+            .contains("already")
+    );
+    assert!(
+        machines
+            .refused(1, &["disk", "replace", "d1", "new:1G"])
+            .contains("d1 works")
+    );
     sh(&machines.dir, "cmp n1.toml before; test ! -e new");
     machines.pulsar(1, &["disk", "add", "swap", "--overwrite"]);
     machines.pulsar(1, &["disk", "add", "new", "--size", "200 MiB"]);
     machines.pulsar(1, &["disk", "add", "other:200m"]);
     assert!(
-        fs::metadata(machines.dir.join("other")).is_ok_and(|meta| std::os::unix::fs::MetadataExt::blocks(&meta) >= 200 << 11)
+        fs::metadata(machines.dir.join("other"))
+            .is_ok_and(|meta| std::os::unix::fs::MetadataExt::blocks(&meta) >= 200 << 11)
     );
     let disks = machines.pulsar(1, &["disk", "list", "--json"]);
     assert_eq!(disks.matches("\"node\"").count(), 4, "{disks}");
 
-    assert!(machines.pulsar(1, &["disk", "list"]).contains("/other"), "each disk of the node is named by its path, too");
+    assert!(
+        machines.pulsar(1, &["disk", "list"]).contains("/other"),
+        "each disk of the node is named by its path, too"
+    );
 
-    // Some blocks have their only copy on a disk that is missing. Only a reserved file system uses every disk at once.
+    // Some blocks have their only copy on a disk that is missing. Only a reserved file system uses
+    // every disk at once.
     machines.pulsar(1, &["mkfs", "data", "--copies", "1", "--reserve"]);
     machines.pulsar(1, &["stop"]);
     sh(&machines.dir, "cp n1.toml before; mv new away");
     machines.pulsar(1, &["start"]);
-    wait("a disk is missing", || machines.pulsar(1, &["disk", "list", "--json"]).contains("\"missing\""));
-    assert!(machines.refused(1, &["disk", "replace", "d3", "spare:1G"]).contains("only current copy"));
+    wait("a disk is missing", || {
+        machines
+            .pulsar(1, &["disk", "list", "--json"])
+            .contains("\"missing\"")
+    });
+    assert!(
+        machines
+            .refused(1, &["disk", "replace", "d3", "spare:1G"])
+            .contains("only current copy")
+    );
     sh(&machines.dir, "cmp n1.toml before; test ! -e spare");
-    assert_eq!(machines.pulsar(1, &["disk", "list", "--json"]).matches("\"node\"").count(), 4);
+    assert_eq!(
+        machines
+            .pulsar(1, &["disk", "list", "--json"])
+            .matches("\"node\"")
+            .count(),
+        4
+    );
 }
 
 #[test]
@@ -323,15 +462,30 @@ fn only_old_disks_have_large_sectors() {
     machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
     machines.pulsar(1, &["stop"]);
     let other = machines.attach(&machines.image("other"));
-    let enlarge = format!("losetup --sector-size 16384 {device} && losetup --sector-size 16384 {other} || echo unsupported");
+    let enlarge = format!(
+        "losetup --sector-size 16384 {device} && losetup --sector-size 16384 {other} || echo \
+         unsupported"
+    );
     if sh(&machines.dir, &enlarge).contains("unsupported") {
         return harness::skip("this kernel has no sectors above the page size");
     }
     machines.pulsar(1, &["start"]);
     sh(&machines.mounted(1), "echo text > file; sync file");
-    assert!(machines.pulsar(1, &["events"]).contains("sectors of 16384 bytes"));
-    assert!(machines.pulsar(1, &["disk", "list", "--json"]).contains("\"buffered\": true"));
-    assert!(machines.refused(1, &["disk", "add", &other]).contains("sectors have 16384 bytes"));
+    assert!(
+        machines
+            .pulsar(1, &["events"])
+            .contains("sectors of 16384 bytes")
+    );
+    assert!(
+        machines
+            .pulsar(1, &["disk", "list", "--json"])
+            .contains("\"buffered\": true")
+    );
+    assert!(
+        machines
+            .refused(1, &["disk", "add", &other])
+            .contains("sectors have 16384 bytes")
+    );
 }
 
 #[test]
@@ -347,13 +501,40 @@ fn only_thin_devices_shrink() {
             sh(&machines.dir, "fallocate -l 200M image");
         }
         machines.pulsar(1, &["mkfs", "data", "--copies", "1"]);
-        sh(&machines.mounted(1), "dd if=/dev/urandom of=file bs=1M count=16 conv=fsync status=none");
+        sh(
+            &machines.mounted(1),
+            "dd if=/dev/urandom of=file bs=1M count=16 conv=fsync status=none",
+        );
         sh(&machines.dir, "umount mnt1");
-        let space = || std::os::unix::fs::MetadataExt::blocks(&image.metadata().expect("the image")) * 512;
+        let space =
+            || std::os::unix::fs::MetadataExt::blocks(&image.metadata().expect("the image")) * 512;
         let before = space();
-        wait("the file system is deleted", || machines.try_pulsar(1, &["fs", "delete", "data", "--yes"]).code == 0);
-        let reserve_all = ["mkfs", "next", "--copies", "1", "--reserve", "--size", "128M"];
-        wait("the areas are cleared", || machines.try_pulsar(1, &reserve_all).code == 0);
-        assert!(if is_reserved { space() >= 200 << 20 } else { space() < before - (8 << 20) }, "{before}, then {}", space());
+        wait("the file system is deleted", || {
+            machines
+                .try_pulsar(1, &["fs", "delete", "data", "--yes"])
+                .code
+                == 0
+        });
+        let reserve_all = [
+            "mkfs",
+            "next",
+            "--copies",
+            "1",
+            "--reserve",
+            "--size",
+            "128M",
+        ];
+        wait("the areas are cleared", || {
+            machines.try_pulsar(1, &reserve_all).code == 0
+        });
+        assert!(
+            if is_reserved {
+                space() >= 200 << 20
+            } else {
+                space() < before - (8 << 20)
+            },
+            "{before}, then {}",
+            space()
+        );
     }
 }

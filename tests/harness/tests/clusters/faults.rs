@@ -1,4 +1,5 @@
-//! Disks that fail, hang or are full below a running cluster. The tests need root and /dev/fuse. `ci` runs them.
+//! Disks that fail, hang or are full below a running cluster. The tests need root and /dev/fuse.
+//! `ci` runs them.
 
 use harness::baddisk::BadDisk;
 use harness::cluster::{Options, RealCluster, clock, within};
@@ -15,16 +16,38 @@ fn baddisk_injects_the_requested_faults() {
     let image = dir.path().join("image");
     fs::write(&image, vec![1; 64 * 4096]).expect("an image");
     let disk = BadDisk::serve(&image);
-    let file = File::options().read(true).write(true).open(disk.image()).expect("the disk opens");
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(disk.image())
+        .expect("the disk opens");
     let read = |block: u64| {
         let mut data = [0; 4096];
-        file.read_exact_at(&mut data, block * 4096).map(|()| data[0])
+        file.read_exact_at(&mut data, block * 4096)
+            .map(|()| data[0])
     };
     disk.order("read EIO 3 7-9\nwrite ENOSPC 5");
-    assert_eq!((read(2).ok(), read(3).is_err(), read(8).is_err(), read(10).ok()), (Some(1), true, true, Some(1)));
-    assert_eq!(file.write_all_at(&[2; 4096], 5 * 4096).expect_err("no room").kind(), ErrorKind::StorageFull);
-    file.write_all_at(&[2; 5000], 10 * 4096 + 4000).expect("room");
-    assert_eq!((read(10).ok(), read(11).ok(), read(12).ok()), (Some(1), Some(2), Some(2)));
+    assert_eq!(
+        (
+            read(2).ok(),
+            read(3).is_err(),
+            read(8).is_err(),
+            read(10).ok()
+        ),
+        (Some(1), true, true, Some(1))
+    );
+    assert_eq!(
+        file.write_all_at(&[2; 4096], 5 * 4096)
+            .expect_err("no room")
+            .kind(),
+        ErrorKind::StorageFull
+    );
+    file.write_all_at(&[2; 5000], 10 * 4096 + 4000)
+        .expect("room");
+    assert_eq!(
+        (read(10).ok(), read(11).ok(), read(12).ok()),
+        (Some(1), Some(2), Some(2))
+    );
     disk.order("well");
     file.sync_data().expect("a flush");
     disk.order("forget");
@@ -36,22 +59,34 @@ fn baddisk_injects_the_requested_faults() {
     assert!(!hanging.is_finished());
     disk.order("well\nflush EIO\nforget");
     // The hung call resumes under the new commands.
-    assert!(within(Duration::from_secs(10), "the flush", || hanging.join()).expect("no panic").is_err());
+    assert!(
+        within(Duration::from_secs(10), "the flush", || hanging.join())
+            .expect("no panic")
+            .is_err()
+    );
     file.write_all_at(&[4; 4096], 4096).expect("a write");
     drop(file);
     drop(disk);
     let left = fs::read(&image).expect("the image");
-    assert_eq!((left[0], left[4096], left[11 * 4096]), (1, 1, 2), "only flushed data survives");
+    assert_eq!(
+        (left[0], left[4096], left[11 * 4096]),
+        (1, 1, 2),
+        "only flushed data survives"
+    );
 }
 
-/// Creates three nodes. The test can make the second one's disk fail. The cluster drops the disk after 3 s
-/// without a reply.
+/// Creates three nodes. The test can make the second one's disk fail. The cluster drops the disk
+/// after 3 s without a reply.
 fn cluster_with_bad_disk() -> (BadDisk, RealCluster) {
     let cluster = RealCluster::up(&Options::default());
     cluster.stop(&[2]);
     let disk = BadDisk::below(&cluster, 2);
     let settings = fs::read_to_string(cluster.config(2)).expect("the settings");
-    fs::write(cluster.config(2), settings.replace("cache_mib", "disk_timeout_s = 3\ncache_mib")).expect("the settings");
+    fs::write(
+        cluster.config(2),
+        settings.replace("cache_mib", "disk_timeout_s = 3\ncache_mib"),
+    )
+    .expect("the settings");
     cluster.start(&[2]);
     cluster.wait_healthy();
     (disk, cluster)
@@ -62,7 +97,9 @@ fn write_all(mount: PathBuf, name: &'static str) -> std::thread::JoinHandle<()> 
     std::thread::spawn(move || {
         for i in 0..20 {
             let file = File::create(mount.join(format!("{name}{i}"))).expect("a file");
-            file.write_all_at(&vec![i; 300_000], 0).and_then(|()| file.sync_all()).expect("it is durable");
+            file.write_all_at(&vec![i; 300_000], 0)
+                .and_then(|()| file.sync_all())
+                .expect("it is durable");
         }
     })
 }
@@ -70,13 +107,19 @@ fn write_all(mount: PathBuf, name: &'static str) -> std::thread::JoinHandle<()> 
 fn check_all(cluster: &RealCluster, name: &str) {
     for mount in cluster.mounts() {
         for i in 0..20 {
-            assert!(fs::read(mount.join(format!("{name}{i}"))).expect("the file exists") == vec![i; 300_000], "{name}{i}");
+            assert!(
+                fs::read(mount.join(format!("{name}{i}"))).expect("the file exists")
+                    == vec![i; 300_000],
+                "{name}{i}"
+            );
         }
     }
 }
 
 fn has_problem(status: &serde_json::Value, code: &str) -> bool {
-    status["problems"].as_array().is_some_and(|p| p.iter().any(|p| p["code"] == code))
+    status["problems"]
+        .as_array()
+        .is_some_and(|p| p.iter().any(|p| p["code"] == code))
 }
 
 #[test]
@@ -85,9 +128,14 @@ fn a_full_disk_waits_for_space() {
     let (disk, cluster) = cluster_with_bad_disk();
     disk.order("write ENOSPC");
     let writing = write_all(cluster.mount(1), "a");
-    cluster.wait_status(1, "a disk has no room", Duration::from_secs(20), |s| has_problem(s, "no_room"));
+    cluster.wait_status(1, "a disk has no room", Duration::from_secs(20), |s| {
+        has_problem(s, "no_room")
+    });
     std::thread::sleep(Duration::from_secs(2));
-    assert!(!writing.is_finished(), "what was written is not on all disks");
+    assert!(
+        !writing.is_finished(),
+        "what was written is not on all disks"
+    );
     disk.order("well");
     within(Duration::from_secs(30), "writing", || writing.join()).expect("all writes succeed");
     cluster.wait_status(1, "all disks have space", Duration::from_secs(10), |s| {
@@ -101,11 +149,19 @@ fn a_full_disk_waits_for_space() {
 fn the_cluster_drops_hung_disks() {
     let (disk, cluster) = cluster_with_bad_disk();
     disk.order("hang");
-    let writing = cluster.mounts().into_iter().zip(["a", "b", "c"]).map(|(mount, name)| write_all(mount, name));
+    let writing = cluster
+        .mounts()
+        .into_iter()
+        .zip(["a", "b", "c"])
+        .map(|(mount, name)| write_all(mount, name));
     for writing in writing.collect::<Vec<_>>() {
         within(Duration::from_secs(40), "writing", || writing.join()).expect("all writes succeed");
     }
-    assert!(cluster.status(3).is_some_and(|s| has_problem(&s, "disk_silent")));
+    assert!(
+        cluster
+            .status(3)
+            .is_some_and(|s| has_problem(&s, "disk_silent"))
+    );
     disk.order("go");
     cluster.wait_healthy();
     // The disk has caught up with the writes that it missed.
@@ -126,7 +182,9 @@ fn repaired_disks_are_used_again() {
         || write_all(mount, "a").join()
     })
     .expect("all writes succeed");
-    cluster.wait_status(1, "the disk failed", Duration::from_secs(10), |s| has_problem(s, "disk_faulted"));
+    cluster.wait_status(1, "the disk failed", Duration::from_secs(10), |s| {
+        has_problem(s, "disk_faulted")
+    });
     disk.order("well");
     cluster.stop(&[2]);
     cluster.start(&[2]);
@@ -141,11 +199,16 @@ fn a_log_replay_delays_no_other_node() {
     const BLOCKS: u64 = 48 * 1024;
     let (disk, cluster) = cluster_with_bad_disk();
     let file = File::create(cluster.mount(1).join("big")).expect("a file");
-    (0..BLOCKS / 256).try_for_each(|i| file.write_all_at(&vec![1; 256 * 4096], i * 256 * 4096)).expect("it is written");
+    (0..BLOCKS / 256)
+        .try_for_each(|i| file.write_all_at(&vec![1; 256 * 4096], i * 256 * 4096))
+        .expect("it is written");
     file.sync_all().expect("it is durable");
     std::thread::sleep(Duration::from_secs(12));
-    // Write one block for every second block of tags, so that the replay needs a separate read for each.
-    (0..BLOCKS / 128).try_for_each(|i| file.write_all_at(&[2; 4096], i * 128 * 4096)).expect("it is written");
+    // Write one block for every second block of tags, so that the replay needs a separate read for
+    // each.
+    (0..BLOCKS / 128)
+        .try_for_each(|i| file.write_all_at(&[2; 4096], i * 128 * 4096))
+        .expect("it is written");
     file.sync_all().expect("it is durable");
     cluster.kill(&[2]);
     disk.order("slow 30");
@@ -156,7 +219,9 @@ fn a_log_replay_delays_no_other_node() {
         let mut longest = Duration::ZERO;
         while stopped.try_recv().is_err() {
             let begun = clock();
-            file.write_all_at(b"x", 0).and_then(|()| file.sync_all()).expect("it is durable");
+            file.write_all_at(b"x", 0)
+                .and_then(|()| file.sync_all())
+                .expect("it is durable");
             longest = longest.max(clock() - begun);
         }
         longest
@@ -167,5 +232,8 @@ fn a_log_replay_delays_no_other_node() {
     disk.order("well");
     stop.send(()).expect("it still writes");
     let longest = longest.join().expect("no panic");
-    assert!(longest < took / 2, "an fsync took {longest:?} of the {took:?} that the node needed to come back");
+    assert!(
+        longest < took / 2,
+        "an fsync took {longest:?} of the {took:?} that the node needed to come back"
+    );
 }

@@ -12,8 +12,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The processes that have a socket in the first node's directory of descriptor keepers.
 fn fd_keepers(cluster: &RealCluster) -> Vec<i32> {
-    let sockets = fs::read_dir(cluster.dir().join("state/n1/control.holders")).into_iter().flatten().flatten();
-    sockets.filter_map(|socket| socket.file_name().to_str()?.split('-').next()?.parse().ok()).collect()
+    let sockets = fs::read_dir(cluster.dir().join("state/n1/control.holders"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    sockets
+        .filter_map(|socket| socket.file_name().to_str()?.split('-').next()?.parse().ok())
+        .collect()
 }
 
 #[test]
@@ -23,18 +28,30 @@ fn a_failed_restart_loses_nothing() {
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
     let settings = fs::read_to_string(cluster.config(1)).expect("the settings");
     let listen = |new: &str| {
-        let old = settings.split("listen = \"").nth(1).and_then(|rest| rest.split('"').next()).expect("an address");
+        let old = settings
+            .split("listen = \"")
+            .nth(1)
+            .and_then(|rest| rest.split('"').next())
+            .expect("an address");
         fs::write(cluster.config(1), settings.replace(old, new)).expect("a write");
     };
     let taken = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let address = taken.local_addr().expect("its address");
     let _also_taken = TcpListener::bind(address);
-    let (mut log, mut kept, done) = (open(&mount.join("log")), locked(&mount.join("kept")), AtomicBool::new(false));
+    let (mut log, mut kept, done) = (
+        open(&mount.join("log")),
+        locked(&mount.join("kept")),
+        AtomicBool::new(false),
+    );
     kept.write_all(b"not synced").expect("a write");
 
     let appended = std::thread::scope(|scope| {
         let rounds = (0..).take_while(|_| !done.load(Ordering::Relaxed));
-        let appending = scope.spawn(|| rounds.map(|_| log.write_all(b"x").expect("an append")).count());
+        let appending = scope.spawn(|| {
+            rounds
+                .map(|_| log.write_all(b"x").expect("an append"))
+                .count()
+        });
         let restarting = scope.spawn(|| {
             listen(&address.to_string());
             let failed = cluster.pulsar(1, &["restart"]).expect("a restart");
@@ -44,13 +61,22 @@ fn a_failed_restart_loses_nothing() {
         });
         let failed = restarting.join();
         done.store(true, Ordering::Relaxed);
-        let (appended, failed) = (appending.join().expect("no append fails"), failed.expect("a start"));
-        assert!(failed.code != 0 && failed.errors.contains("failed to start"), "{failed:?}");
+        let (appended, failed) = (
+            appending.join().expect("no append fails"),
+            failed.expect("a start"),
+        );
+        assert!(
+            failed.code != 0 && failed.errors.contains("failed to start"),
+            "{failed:?}"
+        );
         appended
     });
     kept.sync_all().expect("nothing is lost");
     assert_eq!(contents(&kept).expect("a read"), b"not synced");
-    assert_eq!(sh(&other, "flock -n kept echo unlocked || wc -c < log"), format!("{appended}\n"));
+    assert_eq!(
+        sh(&other, "flock -n kept echo unlocked || wc -c < log"),
+        format!("{appended}\n")
+    );
 
     // A restart replaces the descriptor keeper, which would otherwise keep the old program.
     let before = fd_keepers(&cluster);
@@ -75,8 +101,11 @@ fn a_daemon_outside_its_cluster_restarts() {
     pulsar(&cluster, 1, &["start"]);
     std::thread::scope(|scope| {
         let restarting = scope.spawn(|| cluster.pulsar(1, &["restart"]).expect("a restart"));
-        let log = || fs::read_to_string(cluster.dir().join("state/n1/data/pulsard.log")).expect("a log");
-        soon("the restart", || restarting.is_finished() || log().matches("pulsard started").count() == 3);
+        let log =
+            || fs::read_to_string(cluster.dir().join("state/n1/data/pulsard.log")).expect("a log");
+        soon("the restart", || {
+            restarting.is_finished() || log().matches("pulsard started").count() == 3
+        });
         cluster.verb("resume", &[2, 3]);
         let restarted = restarting.join().expect("its end");
         assert_eq!(restarted.code, 0, "{restarted:?}");
@@ -90,9 +119,13 @@ fn a_dead_fd_keeper_is_replaced() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "echo kept > file; sync file");
     let file = open(&cluster.mount(1).join("file"));
-    let [first] = fd_keepers(&cluster)[..] else { panic!("the mount has one holder") };
+    let [first] = fd_keepers(&cluster)[..] else {
+        panic!("the mount has one holder")
+    };
     kill(Pid::from_raw(first), Signal::SIGTERM).expect("the holder runs");
-    soon("an event", || pulsar(&cluster, 1, &["events"]).contains("has a new one"));
+    soon("an event", || {
+        pulsar(&cluster, 1, &["events"]).contains("has a new one")
+    });
     assert!(matches!(fd_keepers(&cluster)[..], [second] if second != first));
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
@@ -105,11 +138,23 @@ fn a_dead_fd_keeper_is_replaced() {
 fn nested_mounts_restart_after_a_crash() {
     let Some(cluster) = cluster() else { return };
     sh(&cluster.mount(1), "mkdir inner; sync inner .");
-    pulsar(&cluster, 1, &["mount", "dev", &cluster.mount(1).join("inner").display().to_string()]);
+    pulsar(
+        &cluster,
+        1,
+        &[
+            "mount",
+            "dev",
+            &cluster.mount(1).join("inner").display().to_string(),
+        ],
+    );
     for _ in 0..3 {
         crate::blocking::crash_at_once(&cluster, 1);
         pulsar(&cluster, 1, &["start"]);
-        soon("the start", || cluster.status(1).is_some_and(|status| status["mounts"][1].is_object()));
+        soon("the start", || {
+            cluster
+                .status(1)
+                .is_some_and(|status| status["mounts"][1].is_object())
+        });
         pulsar(&cluster, 1, &["restart"]);
     }
     sh(&cluster.mount(1), "ls inner/inner; umount inner");

@@ -12,55 +12,108 @@ const MIB: u64 = 1 << 20;
 /// Runs `tc qdisc` in the network of the first node.
 fn shape(cluster: &RealCluster, line: &str) -> String {
     let pid = fs::read_to_string(cluster.dir().join("state/n1/data/pulsard.pid")).expect("it runs");
-    let net = sh(cluster.dir(), &format!("ip netns identify {}", pid.split(' ').next().expect("a number")));
-    sh(cluster.dir(), &format!("tc -n {} -s qdisc {line}", net.trim()))
+    let net = sh(
+        cluster.dir(),
+        &format!(
+            "ip netns identify {}",
+            pid.split(' ').next().expect("a number")
+        ),
+    );
+    sh(
+        cluster.dir(),
+        &format!("tc -n {} -s qdisc {line}", net.trim()),
+    )
 }
 
-/// The link needs 16 s for the unwritten data. `systemctl restart` takes the same steps, and becomes a stop if they fail.
+/// The link needs 16 s for the unwritten data. `systemctl restart` takes the same steps, and
+/// becomes a stop if they fail.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_restart_waits_while_writes_advance() {
-    let cluster = RealCluster::up(&Options { nodes: 2, netns: true, ..Options::default() });
-    let (file, data) = (File::create(cluster.mount(1).join("file")).expect("a new file"), vec![b'x'; 20 * MIB as usize]);
-    shape(&cluster, "add dev eth0 root tbf rate 10mbit burst 512k latency 50ms");
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        netns: true,
+        ..Options::default()
+    });
+    let (file, data) = (
+        File::create(cluster.mount(1).join("file")).expect("a new file"),
+        vec![b'x'; 20 * MIB as usize],
+    );
+    shape(
+        &cluster,
+        "add dev eth0 root tbf rate 10mbit burst 512k latency 50ms",
+    );
     file.write_all_at(&data, 0).expect("the write succeeds");
     pulsar(&cluster, 1, &["restart"]);
-    file.write_all_at(b"more", 20 * MIB).and_then(|()| file.sync_all()).expect("the file is still open");
+    file.write_all_at(b"more", 20 * MIB)
+        .and_then(|()| file.sync_all())
+        .expect("the file is still open");
     shape(&cluster, "del dev eth0 root");
-    assert!(fs::read(cluster.mount(2).join("file")).expect("the read succeeds") == [&data[..], b"more"].concat());
+    assert!(
+        fs::read(cluster.mount(2).join("file")).expect("the read succeeds")
+            == [&data[..], b"more"].concat()
+    );
 }
 
-/// Both nodes have each block, so one link carries all writes. They exceed its queue of 64 MiB. Large disks spread them over
-/// many mirrors.
+/// Both nodes have each block, so one link carries all writes. They exceed its queue of 64 MiB.
+/// Large disks spread them over many mirrors.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_slow_network_only_slows_programs() {
-    let cluster = RealCluster::up(&Options { nodes: 2, disk_size: "2G", netns: true, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        disk_size: "2G",
+        netns: true,
+        ..Options::default()
+    });
     sh(&cluster.mount(1), "fallocate -l 1400M image; sync image");
     cluster.wait_healthy();
-    let epoch = || cluster.status(1).expect("it answers")["epoch"].as_u64().expect("it has an epoch");
+    let epoch = || {
+        cluster.status(1).expect("it answers")["epoch"]
+            .as_u64()
+            .expect("it has an epoch")
+    };
     let before = epoch();
     let tc = |line| shape(&cluster, line);
     tc("add dev eth0 root tbf rate 10mbit burst 512k latency 50ms");
-    let (places, path) = ((0..115).map(|n| n * 12 * MIB), cluster.mount(1).join("image"));
+    let (places, path) = (
+        (0..115).map(|n| n * 12 * MIB),
+        cluster.mount(1).join("image"),
+    );
     let written = places.clone();
     let writer = std::thread::spawn(move || {
-        let file = File::options().write(true).open(path).expect("the file exists");
-        written.for_each(|at| file.write_all_at(&vec![b'x'; MIB as usize], at).expect("the write succeeds"));
+        let file = File::options()
+            .write(true)
+            .open(path)
+            .expect("the file exists");
+        written.for_each(|at| {
+            file.write_all_at(&vec![b'x'; MIB as usize], at)
+                .expect("the write succeeds")
+        });
         file.sync_all().expect("the flush succeeds");
     });
     std::thread::sleep(Duration::from_secs(6));
     tc("change dev eth0 root tbf rate 400mbit burst 512k latency 50ms");
-    within(SOON, "the writes", move || writer.join().expect("the writes succeed"));
+    within(SOON, "the writes", move || {
+        writer.join().expect("the writes succeed")
+    });
     let counts = tc("show dev eth0");
-    let sent = counts.split("Sent ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok()).expect("tc counts");
-    assert!((115 * MIB..140 * MIB).contains(&sent), "the link carries each byte once: {counts}");
+    let sent = counts
+        .split("Sent ")
+        .nth(1)
+        .and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok())
+        .expect("tc counts");
+    assert!(
+        (115 * MIB..140 * MIB).contains(&sent),
+        "the link carries each byte once: {counts}"
+    );
     assert_eq!(epoch(), before, "no node and no disk has dropped out");
     let path = cluster.mount(2).join("image");
     within(Duration::from_secs(60), "the reads", move || {
         let (file, mut last) = (File::open(path).expect("the file exists"), [0]);
         for at in places {
-            file.read_exact_at(&mut last, at + MIB - 1).expect("the read succeeds");
+            file.read_exact_at(&mut last, at + MIB - 1)
+                .expect("the read succeeds");
             assert_eq!(&last, b"x", "at {at}");
         }
     });
@@ -72,13 +125,25 @@ fn a_slow_network_only_slows_programs() {
 fn a_drain_ends_despite_frequent_epochs() {
     let dir = tempfile::tempdir().expect("a directory");
     let image = dir.path().join("image");
-    File::create(&image).and_then(|file| file.set_len(2 << 30)).expect("an image");
+    File::create(&image)
+        .and_then(|file| file.set_len(2 << 30))
+        .expect("an image");
     let disk = BadDisk::serve(&image);
     // With two nodes, only the new disk can take the copies of the old one.
-    let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
     pulsar(&cluster, 1, &["balance", "stop"]);
-    sh(&cluster.mount(1), "head -c 24M /dev/urandom > file; sync file");
-    pulsar(&cluster, 1, &["disk", "add", &disk.image().display().to_string()]);
+    sh(
+        &cluster.mount(1),
+        "head -c 24M /dev/urandom > file; sync file",
+    );
+    pulsar(
+        &cluster,
+        1,
+        &["disk", "add", &disk.image().display().to_string()],
+    );
     disk.order("slow 40");
     let (end, mut epochs) = (clock() + SOON, 0);
     std::thread::scope(|scope| {
@@ -88,7 +153,10 @@ fn a_drain_ends_despite_frequent_epochs() {
             pulsar(&cluster, 2, &["fs", "set", "dev", "copies=2"]);
             epochs += 1;
         }
-        assert!(drain.is_finished(), "the drain has not ended after {epochs} epochs");
+        assert!(
+            drain.is_finished(),
+            "the drain has not ended after {epochs} epochs"
+        );
     });
     disk.order("well");
     cluster.wait_healthy();

@@ -1,4 +1,5 @@
-//! `pulsar restart` under programs that must notice only a pause. `PULSAR_RESTARTS` sets the number of restarts.
+//! `pulsar restart` under programs that must notice only a pause. `PULSAR_RESTARTS` sets the number
+//! of restarts.
 
 use crate::common::*;
 use harness::cluster::{Options, RealCluster, clock, sh};
@@ -12,7 +13,12 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 pub(crate) fn open(path: &Path) -> File {
-    File::options().read(true).append(true).create(true).open(path).expect("a file")
+    File::options()
+        .read(true)
+        .append(true)
+        .create(true)
+        .open(path)
+        .expect("a file")
 }
 
 pub(crate) fn locked(path: &Path) -> File {
@@ -30,7 +36,8 @@ pub(crate) fn contents(file: &File) -> std::io::Result<Vec<u8>> {
 pub(crate) fn cluster() -> Option<RealCluster> {
     let cluster = RealCluster::up(&Options::default());
     pulsar(&cluster, 3, &["restart"]);
-    let is_new = sh(cluster.dir(), "printf '6.9\\n%s\\n' $(uname -r) | sort -V").starts_with("6.9\n");
+    let is_new =
+        sh(cluster.dir(), "printf '6.9\\n%s\\n' $(uname -r) | sort -V").starts_with("6.9\n");
     is_new.then_some(cluster)
 }
 
@@ -38,24 +45,36 @@ pub(crate) fn cluster() -> Option<RealCluster> {
 #[ignore = "needs root and /dev/fuse"]
 fn programs_outlive_restarts() {
     let cluster = RealCluster::up(&Options::default());
-    let restarts = std::env::var("PULSAR_RESTARTS").map_or(5, |count| count.parse().expect("a number"));
+    let restarts =
+        std::env::var("PULSAR_RESTARTS").map_or(5, |count| count.parse().expect("a number"));
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
-    sh(&mount, "mkdir shell many; sqlite3 db 'pragma journal_mode=wal; create table t(n)'");
-    let files: Vec<File> = (0..1000).map(|n| open(&mount.join(format!("many/{n}")))).collect();
+    sh(
+        &mount,
+        "mkdir shell many; sqlite3 db 'pragma journal_mode=wal; create table t(n)'",
+    );
+    let files: Vec<File> = (0..1000)
+        .map(|n| open(&mount.join(format!("many/{n}"))))
+        .collect();
     let each_round = "n=0; until [ -e ../stop ]; do n=$((n+1))";
     let (rows, rounds, longest) = std::thread::scope(|scope| {
         let shell = |line: String| {
             let mut command = std::process::Command::new("bash");
-            command.args(["-e", "-o", "pipefail", "-c", &line]).current_dir(mount.join("shell"));
+            command
+                .args(["-e", "-o", "pipefail", "-c", &line])
+                .current_dir(mount.join("shell"));
             scope.spawn(move || command.output().expect("a shell"))
         };
         let programs = [
             shell(format!(
-                "{{ {each_round}; echo \"insert into t values($n);\"; sleep .02; done; echo $n > rows; }} | sqlite3 -bail ../db"
+                "{{ {each_round}; echo \"insert into t values($n);\"; sleep .02; done; echo $n > \
+                 rows; }} | sqlite3 -bail ../db"
             )),
-            shell(format!("{each_round}; mkdir d; echo $n > d/f; mv d e; [ $(cat e/f) = $n ]; rm -r e; done")),
+            shell(format!(
+                "{each_round}; mkdir d; echo $n > d/f; mv d e; [ $(cat e/f) = $n ]; rm -r e; done"
+            )),
         ];
-        let restarting = scope.spawn(|| (0..restarts).for_each(|_| drop(pulsar(&cluster, 1, &["restart"]))));
+        let restarting =
+            scope.spawn(|| (0..restarts).for_each(|_| drop(pulsar(&cluster, 1, &["restart"]))));
         let (mut rounds, mut longest) = (0, Duration::ZERO);
         while !restarting.is_finished() {
             for mut file in &files {
@@ -67,15 +86,37 @@ fn programs_outlive_restarts() {
         }
         sh(&mount, "touch stop");
         for output in programs.map(|program| program.join().expect("its end")) {
-            assert!(output.status.success() && output.stderr.is_empty(), "{output:?}\n{}", cluster.logs());
+            assert!(
+                output.status.success() && output.stderr.is_empty(),
+                "{output:?}\n{}",
+                cluster.logs()
+            );
         }
         (sh(&mount, "cat shell/rows"), rounds, longest)
     });
-    println!("{restarts} restarts, {rounds} rounds of appends, {} rows; the longest pause was {longest:?}", rows.trim());
-    sh(cluster.dir(), "grep \"stay in the kernel's queue\" state/n*/data/pulsard.log");
+    println!(
+        "{restarts} restarts, {rounds} rounds of appends, {} rows; the longest pause was \
+         {longest:?}",
+        rows.trim()
+    );
+    sh(
+        cluster.dir(),
+        "grep \"stay in the kernel's queue\" state/n*/data/pulsard.log",
+    );
     let expected: Vec<u8> = (0..rounds).map(|round| round as u8).collect();
-    (0..1000).for_each(|n| assert_eq!(fs::read(other.join(format!("many/{n}"))).expect("a file"), expected));
-    assert_eq!(sh(&other, "sqlite3 db 'pragma integrity_check; select count(*) from t'"), format!("ok\n{rows}"));
+    (0..1000).for_each(|n| {
+        assert_eq!(
+            fs::read(other.join(format!("many/{n}"))).expect("a file"),
+            expected
+        )
+    });
+    assert_eq!(
+        sh(
+            &other,
+            "sqlite3 db 'pragma integrity_check; select count(*) from t'"
+        ),
+        format!("ok\n{rows}")
+    );
     cluster.fsck(2);
 }
 
@@ -85,9 +126,11 @@ fn locks_and_caches_stay_right() {
     let Some(cluster) = cluster() else { return };
     let (mount, other) = (cluster.mount(1), cluster.mount(2));
     sh(&mount, "echo old > read; echo kept > removed");
-    let [read, removed] = ["read", "removed"].map(|name| File::open(mount.join(name)).expect("a file"));
+    let [read, removed] =
+        ["read", "removed"].map(|name| File::open(mount.join(name)).expect("a file"));
     let (mut ours, theirs) = (locked(&mount.join("ours")), locked(&other.join("theirs")));
-    let waiters = [other.join("ours"), mount.join("theirs")].map(|path| std::thread::spawn(move || drop(locked(&path))));
+    let waiters = [other.join("ours"), mount.join("theirs")]
+        .map(|path| std::thread::spawn(move || drop(locked(&path))));
     for text in ["new", "newer"] {
         contents(&read).expect("a read");
         pulsar(&cluster, 1, &["restart"]);
@@ -99,15 +142,28 @@ fn locks_and_caches_stay_right() {
     ours.write_all(b"still locked").expect("a write");
     assert!(waiters.iter().all(|waiter| !waiter.is_finished()));
     drop((ours, theirs));
-    harness::cluster::within(SOON, "the locks", || waiters.into_iter().for_each(|waiter| waiter.join().expect("its lock")));
+    harness::cluster::within(SOON, "the locks", || {
+        waiters
+            .into_iter()
+            .for_each(|waiter| waiter.join().expect("its lock"))
+    });
 
-    let edit = |change: &str| sh(cluster.dir(), &format!("sed -i {change} state/n1/pulsar.toml"));
+    let edit = |change: &str| {
+        sh(
+            cluster.dir(),
+            &format!("sed -i {change} state/n1/pulsar.toml"),
+        )
+    };
     edit("s/disk.img/typo.img/");
     refused(&cluster, 1, &["restart"], "does not exist");
     edit("s/typo.img/disk.img/");
 
-    // A pipe in place of this file holds the new daemon up, until the others have given its lock away.
-    let (state, mut ours) = (cluster.dir().join("state/n1/data"), locked(&mount.join("ours")));
+    // A pipe in place of this file holds the new daemon up, until the others have given its lock
+    // away.
+    let (state, mut ours) = (
+        cluster.dir().join("state/n1/data"),
+        locked(&mount.join("ours")),
+    );
     sh(&state, "mv disks.json saved; mkfifo disks.json");
     std::thread::scope(|scope| {
         scope.spawn(|| refused(&cluster, 1, &["restart"], "file locks are lost"));
@@ -115,9 +171,15 @@ fn locks_and_caches_stay_right() {
         // A child process would block, because it closes its copies of the open files.
         let mut pipe = File::create(state.join("disks.json")).expect("the pipe");
         fs::rename(state.join("saved"), state.join("disks.json")).expect("a rename");
-        pipe.write_all(&fs::read(state.join("disks.json")).expect("the file")).expect("a write");
+        pipe.write_all(&fs::read(state.join("disks.json")).expect("the file"))
+            .expect("a write");
     });
-    assert_eq!(ours.write(b"unprotected").expect_err("the lock is lost").raw_os_error(), Some(nix::libc::EIO));
+    assert_eq!(
+        ours.write(b"unprotected")
+            .expect_err("the lock is lost")
+            .raw_os_error(),
+        Some(nix::libc::EIO)
+    );
     assert_eq!(contents(&read).expect("a read"), b"newer");
 }
 
@@ -137,14 +199,22 @@ fn restarts_keep_locks_after_other_notices() {
 #[ignore = "needs root and /dev/fuse"]
 fn released_locks_never_come_back() {
     let Some(cluster) = cluster() else { return };
-    let files = |node| Vec::from_iter((0..40).map(|n| open(&cluster.mount(node).join(n.to_string()))));
-    let set = |file: &File, mode, start, len, wait| sys::lock(file, LockKind::OpenFile, mode, start, len, wait);
+    let files =
+        |node| Vec::from_iter((0..40).map(|n| open(&cluster.mount(node).join(n.to_string()))));
+    let set = |file: &File, mode, start, len, wait| {
+        sys::lock(file, LockKind::OpenFile, mode, start, len, wait)
+    };
     let (ours, theirs) = (files(1), files(2));
-    ours.iter().for_each(|file| set(file, LockMode::Write, 0, 10, false).expect("a lock"));
-    theirs.iter().for_each(|file| set(file, LockMode::Write, 10, 10, false).expect("a lock"));
+    ours.iter()
+        .for_each(|file| set(file, LockMode::Write, 0, 10, false).expect("a lock"));
+    theirs
+        .iter()
+        .for_each(|file| set(file, LockMode::Write, 10, 10, false).expect("a lock"));
     // Some of these locks grow during the pause.
     std::thread::scope(|scope| {
-        ours.iter().for_each(|file| drop(scope.spawn(move || set(file, LockMode::Write, 10, 10, true).expect("a lock"))));
+        ours.iter().for_each(|file| {
+            drop(scope.spawn(move || set(file, LockMode::Write, 10, 10, true).expect("a lock")))
+        });
         let waiters = || pulsar(&cluster, 1, &["locks"]).matches("wait").count();
         cluster.wait_status(1, "all locks wait", SOON, |_| waiters() >= ours.len());
         // The pause lasts until a cached name has expired.
@@ -155,15 +225,19 @@ fn released_locks_never_come_back() {
             set(file, LockMode::Unlock, 0, 0, false).expect("an unlock");
         }
     });
-    ours.iter().for_each(|file| set(file, LockMode::Unlock, 0, 0, false).expect("an unlock"));
+    ours.iter()
+        .for_each(|file| set(file, LockMode::Unlock, 0, 0, false).expect("an unlock"));
     sh(&cluster.mount(1), "sync -f .");
     cluster.verb("crash", &[1]);
     cluster.start(&[1]);
     ours[0].metadata().expect("the mount continues");
-    theirs.iter().for_each(|file| set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock"));
+    theirs
+        .iter()
+        .for_each(|file| set(file, LockMode::Write, 0, 0, false).expect("nobody holds a lock"));
 }
 
-/// Each `stat` needs a probe, which is a further request. Before Linux 6.9, a restart has no other way than to wait for a gap.
+/// Each `stat` needs a probe, which is a further request. Before Linux 6.9, a restart has no other
+/// way than to wait for a gap.
 #[test]
 #[ignore = "long: needs root; alone, because it keeps all processors busy"]
 fn busy_readers_need_no_resend() {
@@ -171,7 +245,11 @@ fn busy_readers_need_no_resend() {
     let over = AtomicBool::new(false);
     let restarts = std::thread::scope(|scope| {
         for name in (0..12).map(|n| n.to_string()) {
-            let (mut theirs, ours, over) = (open(&cluster.mount(2).join(&name)), open(&cluster.mount(1).join(&name)), &over);
+            let (mut theirs, ours, over) = (
+                open(&cluster.mount(2).join(&name)),
+                open(&cluster.mount(1).join(&name)),
+                &over,
+            );
             scope.spawn(move || {
                 while !over.load(SeqCst) {
                     theirs.write_all(b"x").expect("a write");
@@ -190,6 +268,21 @@ fn busy_readers_need_no_resend() {
         over.store(true, SeqCst);
         restarts
     });
-    assert!(restarts.iter().flatten().filter(|restart| restart.code == 0).count() == 3, "{}", cluster.logs());
-    assert_eq!(sh(cluster.dir(), "grep -c \"stay in the kernel's queue\" state/n1/data/pulsard.log || true"), "3\n");
+    assert!(
+        restarts
+            .iter()
+            .flatten()
+            .filter(|restart| restart.code == 0)
+            .count()
+            == 3,
+        "{}",
+        cluster.logs()
+    );
+    assert_eq!(
+        sh(
+            cluster.dir(),
+            "grep -c \"stay in the kernel's queue\" state/n1/data/pulsard.log || true"
+        ),
+        "3\n"
+    );
 }

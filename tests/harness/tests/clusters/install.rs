@@ -1,4 +1,5 @@
-//! Installs Pulsar below a temporary directory, by itself and as a Debian package. `ci` runs the tests.
+//! Installs Pulsar below a temporary directory, by itself and as a Debian package. `ci` runs the
+//! tests.
 
 use harness::cluster::{pulsar, sh};
 
@@ -14,7 +15,10 @@ fn uninstall_removes_what_install_wrote() {
     sh("bash -n usr/share/bash-completion/completions/pulsar");
     assert!(sh("cat etc/needrestart/conf.d/pulsarfs.conf").contains("pulsar-keeper-"));
     sh("cd etc/systemd/system; mkdir db.service.d; touch db.service.d/pulsar-guard-0.conf");
-    sh("touch usr/sbin/other; usr/sbin/pulsar uninstall --root . --dry-run; usr/sbin/pulsar uninstall --root .");
+    sh(
+        "touch usr/sbin/other; usr/sbin/pulsar uninstall --root . --dry-run; usr/sbin/pulsar \
+         uninstall --root .",
+    );
     assert_eq!(sh("find . ! -type d -o -name share"), "./usr/sbin/other\n");
 }
 
@@ -22,11 +26,27 @@ fn uninstall_removes_what_install_wrote() {
 #[ignore = "needs the built program"]
 fn install_keeps_updatedb_out() {
     let dir = tempfile::tempdir().expect("a directory");
-    let list = |line: &str| sh(dir.path(), &format!("P='{}'; {line} >&2; cat etc/updatedb.conf", pulsar().display()));
-    let before = list("mkdir etc; echo 'PRUNEFS=\"nfs afs\"' > etc/updatedb.conf; $P install --root . --dry-run");
+    let list = |line: &str| {
+        sh(
+            dir.path(),
+            &format!(
+                "P='{}'; {line} >&2; cat etc/updatedb.conf",
+                pulsar().display()
+            ),
+        )
+    };
+    let before = list(
+        "mkdir etc; echo 'PRUNEFS=\"nfs afs\"' > etc/updatedb.conf; $P install --root . --dry-run",
+    );
     assert_eq!(before, "PRUNEFS=\"nfs afs\"\n");
-    for line in ["$P install --root . --package --only-updatedb", "test ! -e usr; $P install --root ."] {
-        assert_eq!(list(line), "PRUNEFS=\"nfs afs fuseblk.pulsarfs fuse.pulsarfs\"\n");
+    for line in [
+        "$P install --root . --package --only-updatedb",
+        "test ! -e usr; $P install --root .",
+    ] {
+        assert_eq!(
+            list(line),
+            "PRUNEFS=\"nfs afs fuseblk.pulsarfs fuse.pulsarfs\"\n"
+        );
     }
     assert_eq!(list("$P uninstall --root ."), before);
 }
@@ -36,9 +56,18 @@ fn install_keeps_updatedb_out() {
 fn the_link_for_users_replaces_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let sh = |line: &str| sh(dir.path(), &format!("P='{}'; {line}", pulsar().display()));
-    sh("mkdir -p merged/usr/bin other/usr/bin; ln -s bin merged/usr/sbin; echo editor > other/usr/bin/pulsar");
-    sh("for root in merged other; do $P install --root $root; $root/usr/sbin/pulsar uninstall --root $root; done");
-    assert_eq!(sh("find . -type f; cat other/usr/bin/pulsar"), "./other/usr/bin/pulsar\neditor\n");
+    sh(
+        "mkdir -p merged/usr/bin other/usr/bin; ln -s bin merged/usr/sbin; echo editor > \
+         other/usr/bin/pulsar",
+    );
+    sh(
+        "for root in merged other; do $P install --root $root; $root/usr/sbin/pulsar uninstall \
+         --root $root; done",
+    );
+    assert_eq!(
+        sh("find . -type f; cat other/usr/bin/pulsar"),
+        "./other/usr/bin/pulsar\neditor\n"
+    );
 }
 
 #[test]
@@ -67,21 +96,37 @@ fn package_scripts_obey_the_policy() {
 #[test]
 #[ignore = "long: takes much processor time"]
 fn purge_spares_disks_and_live_state() {
-    if !harness::sys::is_installed("dpkg-shlibdeps") && std::env::var_os("PULSAR_TEST_ALL").is_none() {
+    if !harness::sys::is_installed("dpkg-shlibdeps")
+        && std::env::var_os("PULSAR_TEST_ALL").is_none()
+    {
         return harness::skip("dpkg-dev is not installed");
     }
     let dir = tempfile::tempdir().expect("a directory");
     let sh = |line: &str| sh(dir.path(), line);
     let build = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/debian/build");
-    sh(&format!("DPKG_DEB_COMPRESSOR_TYPE=none '{build}' '{}' .", pulsar().display()));
-    sh("mkdir -p r/var/lib/dpkg r/var/lib/pulsar/removed; cd r/var/lib/pulsar; touch identity raft.redb disk.img");
-    let dpkg = |args: &str| sh(&format!("dpkg --root=\"$PWD/r\" --log=log --force-depends,script-chrootless {args}"));
+    sh(&format!(
+        "DPKG_DEB_COMPRESSOR_TYPE=none '{build}' '{}' .",
+        pulsar().display()
+    ));
+    sh(
+        "mkdir -p r/var/lib/dpkg r/var/lib/pulsar/removed; cd r/var/lib/pulsar; touch identity \
+         raft.redb disk.img",
+    );
+    let dpkg = |args: &str| {
+        sh(&format!(
+            "dpkg --root=\"$PWD/r\" --log=log --force-depends,script-chrootless {args}"
+        ))
+    };
     let left = || sh("find r -name dpkg -prune -o ! -type d -printf '%f\\n' | sort");
 
     dpkg("--install *.deb");
     assert!(sh("r/usr/bin/pulsar --version").starts_with("pulsar "));
     let notices = sh("cat r/usr/share/doc/pulsarfs/copyright");
-    assert!(["\nring ", "Brian Smith", "Microsoft Corporation", "Lua.org"].iter().all(|text| notices.contains(text)));
+    assert!(
+        ["\nring ", "Brian Smith", "Microsoft Corporation", "Lua.org"]
+            .iter()
+            .all(|text| notices.contains(text))
+    );
     assert!(sh("! r/usr/sbin/pulsar uninstall --root r 2>&1").contains("apt remove"));
     assert!(dpkg("--purge pulsarfs").contains("still a node"));
     assert_eq!(left(), "disk.img\nidentity\nraft.redb\n");

@@ -6,12 +6,17 @@ use std::process::Command;
 use std::time::Duration;
 
 fn script(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../kernel").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../kernel")
+        .join(name)
 }
 
 fn succeeds(mut command: Command, limit: Duration) {
     let dir = tempfile::tempdir_in(base()).expect("a directory");
-    command.arg(script("restart.sh")).arg(pulsar()).current_dir(dir.path());
+    command
+        .arg(script("restart.sh"))
+        .arg(pulsar())
+        .current_dir(dir.path());
     let output = run(command, limit).expect("the script ends");
     assert_eq!(output.code, 0, "{}{}", output.errors, output.text);
 }
@@ -27,7 +32,9 @@ fn restarts_pass_waiting_locks_on() {
 fn an_old_kernel_keeps_open_files() {
     let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools/old-kernel.deb");
     if !package.exists() && std::env::var_os("PULSAR_TEST_ALL").is_none() {
-        return harness::skip("the old kernel is missing; 'tests/fetch.sh old-kernel target/tools' gets it");
+        return harness::skip(
+            "the old kernel is missing; 'tests/fetch.sh old-kernel target/tools' gets it",
+        );
     }
     let mut machine = Command::new(script("machine.sh"));
     machine.arg(package).env("NO_KVM", "1").env("LIMIT", "900");

@@ -17,40 +17,76 @@ fn synced_data_survives_killing_all_daemons() {
     let cluster = RealCluster::up(&Options::default());
     let bytes = pattern(42, 0, 100 << 20);
     write_synced(&cluster.mount(1).join("big"), &bytes);
-    sh(&cluster.mount(2), "mkdir dir; echo small >dir/small; sync dir/small dir");
+    sh(
+        &cluster.mount(2),
+        "mkdir dir; echo small >dir/small; sync dir/small dir",
+    );
     // `syncfs` on one node makes the changes of all nodes durable.
     let tells_of_syncfs = sys::has_own_number(&cluster.mount(1)).expect("the root");
     sh(&cluster.mount(3), "seq 100000 >dir/numbers");
-    File::open(cluster.mount(1)).and_then(|root| sys::sync_all(&root)).expect("the sync succeeds");
+    File::open(cluster.mount(1))
+        .and_then(|root| sys::sync_all(&root))
+        .expect("the sync succeeds");
     sh(&cluster.mount(2), "seq 200000 >dir/more");
     sh(&cluster.mount(1), "sync");
     // `pulsar sync` only covers its own node.
     sh(&cluster.mount(3), "seq 300000 >dir/most");
-    assert_eq!(cluster.pulsar(3, &["sync"]).expect("pulsar sync runs").code, 0);
+    assert_eq!(
+        cluster.pulsar(3, &["sync"]).expect("pulsar sync runs").code,
+        0
+    );
     // `fsync` covers everything that belongs to a file.
     let marked = cluster.mount(2).join("marked");
-    sh(&cluster.mount(2), "echo marked >marked; chown 4711:4712 marked; chmod 2751 marked");
-    let list = Acl { owner: 7, named: Some((5, 7)), group: 1, other: 0 }.encode_for(4713);
+    sh(
+        &cluster.mount(2),
+        "echo marked >marked; chown 4711:4712 marked; chmod 2751 marked",
+    );
+    let list = Acl {
+        owner: 7,
+        named: Some((5, 7)),
+        group: 1,
+        other: 0,
+    }
+    .encode_for(4713);
     sys::set_xattr(&marked, "system.posix_acl_access", &list).expect("an access list");
     sys::set_xattr(&marked, "user.big", &pattern(5, 0, 65_536)).expect("an attribute");
     sys::set_mtime(&marked, 1_000_000_000_123_456_789).expect("a time");
     let marks = |node: usize| {
         let path = cluster.mount(node).join("marked");
-        let (m, big) = (fs::metadata(&path).expect("the file exists"), sys::get_xattr(&path, "user.big").expect("an attribute"));
+        let (m, big) = (
+            fs::metadata(&path).expect("the file exists"),
+            sys::get_xattr(&path, "user.big").expect("an attribute"),
+        );
         let list = sys::get_xattr(&path, "system.posix_acl_access").expect("an access list");
-        (m.mode(), m.uid(), m.gid(), m.len(), (m.mtime(), m.mtime_nsec(), m.ctime(), m.ctime_nsec()), hash(&big), list)
+        (
+            m.mode(),
+            m.uid(),
+            m.gid(),
+            m.len(),
+            (m.mtime(), m.mtime_nsec(), m.ctime(), m.ctime_nsec()),
+            hash(&big),
+            list,
+        )
     };
     let before = marks(2);
-    File::open(&marked).and_then(|file| file.sync_all()).expect("the sync succeeds");
+    File::open(&marked)
+        .and_then(|file| file.sync_all())
+        .expect("the sync succeeds");
     cluster.kill(&[1, 2, 3]);
     cluster.start(&[1, 2, 3]);
     cluster.wait_healthy();
     for node in 1..=3 {
         let path = cluster.mount(node).join("big");
-        let read = within(LONG, "reading after the crash", move || fs::read(path).expect("the file is there"));
+        let read = within(LONG, "reading after the crash", move || {
+            fs::read(path).expect("the file is there")
+        });
         assert_eq!(hash(&read), hash(&bytes), "n{node} reads wrong bytes");
         assert_eq!(sh(&cluster.mount(node), "cat dir/small").trim(), "small");
-        let last = |name: &str| sh(&cluster.mount(node), &format!("tail -n 1 dir/{name}")).trim().to_owned();
+        let last = |name: &str| {
+            sh(&cluster.mount(node), &format!("tail -n 1 dir/{name}"))
+                .trim()
+                .to_owned()
+        };
         assert!(!tells_of_syncfs || [last("numbers"), last("more")] == ["100000", "200000"]);
         assert_eq!(last("most"), "300000");
         assert_eq!(marks(node), before, "n{node}");
@@ -66,7 +102,8 @@ pub(crate) struct Load {
     thread: std::thread::JoinHandle<Done>,
 }
 
-/// The number of steps, the longest pause between two successful ones, and the sum of their results.
+/// The number of steps, the longest pause between two successful ones, and the sum of their
+/// results.
 pub(crate) struct Done {
     count: u64,
     longest: Duration,
@@ -85,7 +122,14 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let flag = stop.clone();
         let thread = std::thread::spawn(move || {
-            let (mut done, mut last) = (Done { count: 0, longest: Duration::ZERO, sum: 0 }, clock());
+            let (mut done, mut last) = (
+                Done {
+                    count: 0,
+                    longest: Duration::ZERO,
+                    sum: 0,
+                },
+                clock(),
+            );
             while !flag.load(Ordering::Relaxed) {
                 done.sum += step(done.count);
                 done.count += 1;
@@ -101,7 +145,10 @@ impl Load {
     pub(crate) fn end(self, what: &str) -> Done {
         self.stop.store(true, Ordering::Relaxed);
         let what = format!("{what} under load");
-        within(Duration::from_secs(30), &what.clone(), move || self.thread.join()).unwrap_or_else(|_| panic!("{what} failed"))
+        within(Duration::from_secs(30), &what.clone(), move || {
+            self.thread.join()
+        })
+        .unwrap_or_else(|_| panic!("{what} failed"))
     }
 
     /// Ends the load. Returns the number of steps and the longest pause.
@@ -115,11 +162,19 @@ impl Load {
     }
 }
 
-/// The number of bytes that resyncs copied to a node's disk, and the number of resyncs, according to the node's events.
+/// The number of bytes that resyncs copied to a node's disk, and the number of resyncs, according
+/// to the node's events.
 fn resynced(cluster: &RealCluster, node: usize) -> (f64, usize) {
-    let events = cluster.pulsar(node, &["events"]).expect("pulsar events runs").text;
+    let events = cluster
+        .pulsar(node, &["events"])
+        .expect("pulsar events runs")
+        .text;
     let amounts = events.lines().filter_map(|line| {
-        let amount = line.split_once("is up to date; ")?.1.split_once(" were copied")?.0;
+        let amount = line
+            .split_once("is up to date; ")?
+            .1
+            .split_once(" were copied")?
+            .0;
         let (number, unit) = amount.split_once(' ')?;
         let shift = ["B", "KiB", "MiB", "GiB"].iter().position(|u| *u == unit)?;
         Some(number.parse::<f64>().ok()? * f64::from(1u32 << (10 * shift)))
@@ -127,8 +182,8 @@ fn resynced(cluster: &RealCluster, node: usize) -> (f64, usize) {
     amounts.fold((0.0, 0), |(sum, n), amount| (sum + amount, n + 1))
 }
 
-/// Kills one node under load from the two others. Checks that they continue, and that the node gets the missed changes when
-/// it returns.
+/// Kills one node under load from the two others. Checks that they continue, and that the node gets
+/// the missed changes when it returns.
 fn kill_under_load(cluster: &RealCluster, victim: usize) {
     const OLD: usize = 20;
     const NEW: usize = 64 << 10;
@@ -160,27 +215,46 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
         "the victim is down, and the data not safe against another loss",
         Duration::from_secs(10),
         |s| {
-            s["nodes"].as_array().is_some_and(|n| n.iter().any(|n| n["name"] == name && n["up"] == false))
+            s["nodes"]
+                .as_array()
+                .is_some_and(|n| n.iter().any(|n| n["name"] == name && n["up"] == false))
                 && s["can_lose_node"]["level"] != "ok"
                 && s["data_safe"]["level"] == "warning"
                 && s["writes_accepted"]["level"] == "ok"
-                && s["problems"].as_array().is_some_and(|p| p.iter().any(|p| p["code"] == "node_down"))
+                && s["problems"]
+                    .as_array()
+                    .is_some_and(|p| p.iter().any(|p| p["code"] == "node_down"))
         },
     );
     std::thread::sleep(Duration::from_secs(2));
-    soon("a read of every old file", || begun.load(Ordering::Relaxed) >= reads_before + OLD as u64);
+    soon("a read of every old file", || {
+        begun.load(Ordering::Relaxed) >= reads_before + OLD as u64
+    });
     let (writes, longest_write) = writer.finish("writing");
     let (reads, longest_read) = reader.finish("reading");
-    eprintln!("{writes} writes, longest pause {longest_write:?}; {reads} reads, longest pause {longest_read:?}");
+    eprintln!(
+        "{writes} writes, longest pause {longest_write:?}; {reads} reads, longest pause \
+         {longest_read:?}"
+    );
     let limit = Duration::from_secs(5);
-    assert!(longest_write < limit && longest_read < limit, "stalled: {longest_write:?}, {longest_read:?}\n{}", cluster.logs());
+    assert!(
+        longest_write < limit && longest_read < limit,
+        "stalled: {longest_write:?}, {longest_read:?}\n{}",
+        cluster.logs()
+    );
     assert!(writes > before, "{before} writes, and {writes} in the end");
 
-    // The node comes back and gets only the changes, which is less than all data. Meanwhile the status shows the resync.
+    // The node comes back and gets only the changes, which is less than all data. Meanwhile the
+    // status shows the resync.
     let watched = {
         let (config, pulsar) = (cluster.config(others[1]), cluster.program().to_owned());
         Load::start_counting(move |_| {
-            let output = Command::new(&pulsar).arg("--config").arg(&config).arg("status").output().expect("pulsar status runs");
+            let output = Command::new(&pulsar)
+                .arg("--config")
+                .arg(&config)
+                .arg("status")
+                .output()
+                .expect("pulsar status runs");
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             u64::from(text.contains("being brought up to date") && text.contains("[resync]"))
         })
@@ -190,17 +264,31 @@ fn kill_under_load(cluster: &RealCluster, victim: usize) {
     let told = watched.finish_counting("status");
     assert!(told > 0, "no status reported the resync");
     let (copied, resyncs) = resynced(cluster, victim);
-    let (away, all) = ((writes - before) * NEW as u64, (OLD * (4 << 20)) as f64 + (writes * NEW as u64) as f64);
-    eprintln!("{resyncs} resyncs copied {copied} bytes, of {all}; {away} were written while n{victim} was away");
-    // Each mirror is on two of the three nodes, so chance decides how much belongs on this disk. Blocks of inodes and
-    // directories are copied as well, and so are writes that were running when the node died.
+    let (away, all) = (
+        (writes - before) * NEW as u64,
+        (OLD * (4 << 20)) as f64 + (writes * NEW as u64) as f64,
+    );
+    eprintln!(
+        "{resyncs} resyncs copied {copied} bytes, of {all}; {away} were written while n{victim} \
+         was away"
+    );
+    // Each mirror is on two of the three nodes, so chance decides how much belongs on this disk.
+    // Blocks of inodes and directories are copied as well, and so are writes that were running when
+    // the node died.
     assert!(resyncs > 0 && copied > 0.0, "nothing was copied");
-    assert!(copied < away as f64 * 1.5 + 4e6, "{copied} bytes copied, though only {away} were written meanwhile");
+    assert!(
+        copied < away as f64 * 1.5 + 4e6,
+        "{copied} bytes copied, though only {away} were written meanwhile"
+    );
 
-    let (dir, n) = (cluster.mount(victim).join(format!("v{victim}")), acknowledged.load(Ordering::Relaxed));
+    let (dir, n) = (
+        cluster.mount(victim).join(format!("v{victim}")),
+        acknowledged.load(Ordering::Relaxed),
+    );
     within(LONG, "reading on the node that came back", move || {
         for i in 0..n {
-            let bytes = fs::read(dir.join(format!("new{i}"))).expect("an acknowledged file is there");
+            let bytes =
+                fs::read(dir.join(format!("new{i}"))).expect("an acknowledged file is there");
             assert_eq!(hash(&bytes), hash(&pattern(i as u32, 0, NEW)), "file {i}");
         }
     });
@@ -217,8 +305,13 @@ fn survivors_continue_when_a_node_dies() {
         write_synced(&dir.join(format!("old{i}")), &pattern(i, 0, 4 << 20));
     }
     // Test the leader of the configuration, the first node, and one that is neither.
-    let leader = cluster.status(1).and_then(|s| s["leader"].as_str()?.strip_prefix('n')?.parse().ok()).expect("a leader");
-    let other = (1..=3).find(|n| *n != leader && *n != 1).expect("three nodes");
+    let leader = cluster
+        .status(1)
+        .and_then(|s| s["leader"].as_str()?.strip_prefix('n')?.parse().ok())
+        .expect("a leader");
+    let other = (1..=3)
+        .find(|n| *n != leader && *n != 1)
+        .expect("three nodes");
     let mut victims = vec![other, leader, 1];
     victims.dedup();
     for victim in victims {

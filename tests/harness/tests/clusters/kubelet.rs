@@ -1,4 +1,5 @@
-//! The driver for Kubernetes, through the kubelet's socket. The test needs root and /dev/fuse, but no Kubernetes. `ci` runs it.
+//! The driver for Kubernetes, through the kubelet's socket. The test needs root and /dev/fuse, but
+//! no Kubernetes. `ci` runs it.
 
 use crate::common::{SOON, pulsar, refused, soon};
 use harness::cluster::{Options, RealCluster, sh};
@@ -20,22 +21,45 @@ eE3+3tVJBCU23m//cKzmS56szwYD
 /// Encodes a field of Protocol Buffers with fewer than 16,384 bytes.
 fn field(number: u8, body: impl AsRef<[u8]>) -> Vec<u8> {
     let body = body.as_ref();
-    [&[number << 3 | 2, body.len() as u8 | 0x80, (body.len() >> 7) as u8], body].concat()
+    [
+        &[
+            number << 3 | 2,
+            body.len() as u8 | 0x80,
+            (body.len() >> 7) as u8,
+        ],
+        body,
+    ]
+    .concat()
 }
 
 /// Makes a call as the kubelet would. Returns the reply, or the headers of a failure.
 fn call(kubelet: &Path, method: &str, fields: &[Vec<u8>]) -> Result<Vec<u8>, String> {
     let frame = |kind: u8, flags: u8, stream: u8, body: &[u8]| {
-        [&(body.len() as u32).to_be_bytes()[1..], &[kind, flags, 0, 0, 0, stream], body].concat()
+        [
+            &(body.len() as u32).to_be_bytes()[1..],
+            &[kind, flags, 0, 0, 0, stream],
+            body,
+        ]
+        .concat()
     };
-    let (path, request) = ([&[4, method.len() as u8], method.as_bytes()].concat(), fields.concat());
+    let (path, request) = (
+        [&[4, method.len() as u8], method.as_bytes()].concat(),
+        fields.concat(),
+    );
     let message = [&[0], &(request.len() as u32).to_be_bytes()[..], &request].concat();
-    let frames =
-        [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into(), frame(4, 0, 0, &[]), frame(1, 4, 1, &path), frame(0, 1, 1, &message)];
+    let frames = [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".into(),
+        frame(4, 0, 0, &[]),
+        frame(1, 4, 1, &path),
+        frame(0, 1, 1, &message),
+    ];
     let converse = || {
         // The whole path may be too long for a socket's address.
         let dir = std::fs::File::open(kubelet.join("plugins_registry"))?;
-        let (mut socket, mut reply) = (UnixStream::connect(format!("/proc/self/fd/{}/pulsarfs.sock", dir.as_raw_fd()))?, None);
+        let (mut socket, mut reply) = (
+            UnixStream::connect(format!("/proc/self/fd/{}/pulsarfs.sock", dir.as_raw_fd()))?,
+            None,
+        );
         socket.set_read_timeout(Some(SOON))?;
         socket.write_all(&frames.concat())?;
         loop {
@@ -56,22 +80,38 @@ fn call(kubelet: &Path, method: &str, fields: &[Vec<u8>]) -> Result<Vec<u8>, Str
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_kubelet_gets_its_volumes() {
-    let cluster = RealCluster::up(&Options { nodes: 1, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        ..Options::default()
+    });
     let (dir, kubelet) = (cluster.dir(), cluster.dir().join("kubelet"));
     let settings = std::fs::read_to_string(cluster.config(1)).expect("the settings");
-    std::fs::write(cluster.config(1), format!("kubelet_dir = {kubelet:?}\n{settings}")).expect("the settings");
+    std::fs::write(
+        cluster.config(1),
+        format!("kubelet_dir = {kubelet:?}\n{settings}"),
+    )
+    .expect("the settings");
     // This server ends each connection.
     let server = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = server.local_addr().expect("a port").port();
     std::thread::spawn(move || server.incoming().for_each(drop));
-    let slices = format!(r#"{{"items": [{{"ports": [{{"port": {port}}}], "endpoints": [{{"addresses": ["127.0.0.1"]}}]}}]}}"#);
-    let kubectl =
-        format!("case $2 in secret) echo 'token {AUTHORITY}' ;; endpointslices) echo '{slices}' ;; *) echo {{}} ;; esac");
+    let slices = format!(
+        r#"{{"items": [{{"ports": [{{"port": {port}}}], "endpoints": [{{"addresses": ["127.0.0.1"]}}]}}]}}"#
+    );
+    let kubectl = format!(
+        "case $2 in secret) echo 'token {AUTHORITY}' ;; endpointslices) echo '{slices}' ;; *) \
+         echo {{}} ;; esac"
+    );
     std::fs::write(dir.join("kubectl"), kubectl)
         .and_then(|()| std::fs::create_dir_all(kubelet.join("plugins_registry")))
         .expect("files");
     let kubectl = format!("--kubectl=sh {}", dir.join("kubectl").display());
-    refused(&cluster, 1, &["kubernetes", "enable", &kubectl], "does not answer");
+    refused(
+        &cluster,
+        1,
+        &["kubernetes", "enable", &kubectl],
+        "does not answer",
+    );
 
     let has = |reply: &[u8], part: &[u8]| reply.windows(part.len()).any(|own| own == part);
     assert!(has(
@@ -79,31 +119,66 @@ fn a_kubelet_gets_its_volumes() {
         b"CSIPlugin\x12\x08pulsarfs"
     ));
     pulsar(&cluster, 1, &["volume", "create", "db", "--size", "2M"]);
-    let target = |pod: &str| format!("{}/pods/{pod}/volumes/kubernetes.io~csi/db/mount", kubelet.display());
+    let target = |pod: &str| {
+        format!(
+            "{}/pods/{pod}/volumes/kubernetes.io~csi/db/mount",
+            kubelet.display()
+        )
+    };
     let publish = |pod: &str, mode: u8| {
         let capability = [field(2, field(3, "2000")), field(3, [8, mode])].concat();
-        call(&kubelet, "/csi.v1.Node/NodePublishVolume", &[field(1, "db"), field(4, target(pod)), field(5, capability)])
+        call(
+            &kubelet,
+            "/csi.v1.Node/NodePublishVolume",
+            &[field(1, "db"), field(4, target(pod)), field(5, capability)],
+        )
     };
-    let about =
-        |method: &str, pod: &str| call(&kubelet, &format!("/csi.v1.Node/{method}"), &[field(1, "db"), field(2, target(pod))]);
+    let about = |method: &str, pod: &str| {
+        call(
+            &kubelet,
+            &format!("/csi.v1.Node/{method}"),
+            &[field(1, "db"), field(2, target(pod))],
+        )
+    };
     let (for_one_pod, for_readers, data) = (6, 3, target("a"));
-    publish("a", for_one_pod).and_then(|_| publish("a", for_one_pod)).expect("a bind");
-    assert_eq!(sh(data.as_ref(), "echo 1 >kept; sync kept; stat -c %g kept"), "2000\n");
+    publish("a", for_one_pod)
+        .and_then(|_| publish("a", for_one_pod))
+        .expect("a bind");
+    assert_eq!(
+        sh(data.as_ref(), "echo 1 >kept; sync kept; stat -c %g kept"),
+        "2000\n"
+    );
     assert!(publish("b", for_readers).is_err_and(|why| why.ends_with("is in use on this node")));
     // These are the totals: 2 MiB, and 512 files.
     assert!(
         about("NodeGetVolumeStats", "a").is_ok_and(|reply| has(&reply, b"\x10\x80\x80\x80\x01") && has(&reply, b"\x10\x80\x04"))
     );
     assert!(about("NodeGetVolumeStats", "b").is_err());
-    refused(&cluster, 1, &["kubernetes", "disable", &kubectl], "still use volumes");
+    refused(
+        &cluster,
+        1,
+        &["kubernetes", "disable", &kubectl],
+        "still use volumes",
+    );
 
     cluster.stop(&[1]);
     about("NodeUnpublishVolume", "a").expect("a pod ends without the daemon");
-    assert!(publish("b", for_readers).is_err() && !Path::new(&data).exists() && !Path::new(&target("b")).exists());
+    assert!(
+        publish("b", for_readers).is_err()
+            && !Path::new(&data).exists()
+            && !Path::new(&target("b")).exists()
+    );
     cluster.start(&[1]);
-    soon("the next pod gets the volume", || publish("b", for_readers).is_ok());
-    assert!(sh(target("b").as_ref(), "cat kept && touch new 2>&1 || :").ends_with("Read-only file system\n"));
+    soon("the next pod gets the volume", || {
+        publish("b", for_readers).is_ok()
+    });
+    assert!(
+        sh(target("b").as_ref(), "cat kept && touch new 2>&1 || :")
+            .ends_with("Read-only file system\n")
+    );
     soon("the pod ends", || about("NodeUnpublishVolume", "b").is_ok());
     pulsar(&cluster, 1, &["kubernetes", "disable", &kubectl]);
-    soon("the socket is gone", || !kubelet.join("plugins_registry/pulsarfs.sock").exists());
+    soon("the socket is gone", || {
+        !kubelet.join("plugins_registry/pulsarfs.sock").exists()
+    });
 }

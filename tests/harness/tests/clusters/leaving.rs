@@ -1,5 +1,6 @@
-//! Parts that leave a cluster, and their replacements: lost machines, nodes and disks that are emptied first, disks that move
-//! to another machine, and deleted file systems. The tests need root and /dev/fuse. `ci` runs them.
+//! Parts that leave a cluster, and their replacements: lost machines, nodes and disks that are
+//! emptied first, disks that move to another machine, and deleted file systems. The tests need root
+//! and /dev/fuse. `ci` runs them.
 
 use crate::common::*;
 use harness::cluster::{Options, RealCluster, sh, within};
@@ -22,11 +23,21 @@ fn replace(choose: impl FnOnce(&RealCluster) -> usize) {
     let name = format!("n{lost}");
     let load = Load::start(cluster.mount(stays).join("load"));
     let listen = address(&cluster, stays, &name);
-    refused(&cluster, stays, &["node", "remove", &name], "has file systems mounted");
+    refused(
+        &cluster,
+        stays,
+        &["node", "remove", &name],
+        "has file systems mounted",
+    );
     destroy(&cluster, lost);
-    cluster.wait_status(stays, "the node is down", SOON, |s| s["nodes"][lost - 1]["up"] == false);
+    cluster.wait_status(stays, "the node is down", SOON, |s| {
+        s["nodes"][lost - 1]["up"] == false
+    });
     let told = pulsar(&cluster, stays, &["node", "remove", &name, "--dry-run"]);
-    assert!(told.contains("nothing was changed") && told.contains("only current copy"), "{told}");
+    assert!(
+        told.contains("nothing was changed") && told.contains("only current copy"),
+        "{told}"
+    );
     pulsar(&cluster, stays, &["node", "remove", &name]);
     // The name and the address of the old node are free again.
     let new = Joined::new(&cluster, stays, &name, &listen);
@@ -48,11 +59,15 @@ fn lost_leader_is_replaced_under_load() {
     replace(|cluster| {
         // The first node has a test of its own, so another one must lead.
         cluster.kill(&[1]);
-        cluster.wait_status(2, "the node is down", SOON, |s| s["nodes"][0]["up"] == false);
+        cluster.wait_status(2, "the node is down", SOON, |s| {
+            s["nodes"][0]["up"] == false
+        });
         cluster.start(&[1]);
         wait_whole(cluster, 2, 3);
         let status = cluster.status(2).expect("a status");
-        (1..=3).find(|node| status["leader"] == format!("n{node}")).expect("a leader")
+        (1..=3)
+            .find(|node| status["leader"] == format!("n{node}"))
+            .expect("a leader")
     });
 }
 
@@ -66,21 +81,32 @@ fn lost_first_node_is_replaced() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn new_clusters_survive_their_first_node() {
-    let cluster = RealCluster::up(&Options { timings: "patient", ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        timings: "patient",
+        ..Options::default()
+    });
     cluster.kill(&[1]);
-    cluster.wait_status(2, "the node is down", SOON, |s| s["nodes"][0]["up"] == false);
+    cluster.wait_status(2, "the node is down", SOON, |s| {
+        s["nodes"][0]["up"] == false
+    });
     sh(&cluster.mount(2), "echo still here >a; sync a");
 }
 
 #[test]
 #[ignore = "long: has five nodes"]
 fn two_of_five_nodes_are_replaced() {
-    let cluster = RealCluster::up(&Options { nodes: 5, copies: 3, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 5,
+        copies: 3,
+        ..Options::default()
+    });
     let load = Load::start(cluster.mount(2).join("load"));
     let lost = ["n1", "n4"].map(|name| (name, address(&cluster, 2, name)));
     destroy(&cluster, 1);
     destroy(&cluster, 4);
-    cluster.wait_status(2, "they are down", SOON, |s| s["nodes"][0]["up"] == false && s["nodes"][3]["up"] == false);
+    cluster.wait_status(2, "they are down", SOON, |s| {
+        s["nodes"][0]["up"] == false && s["nodes"][3]["up"] == false
+    });
     for (name, _) in &lost {
         pulsar(&cluster, 2, &["node", "remove", name]);
     }
@@ -111,18 +137,29 @@ fn first_node_leaves_after_its_copies() {
 #[ignore = "needs root and /dev/fuse"]
 fn disks_of_lost_nodes_are_adopted() {
     // The file system is reserved, so that the other disks have no space for more copies.
-    let cluster = RealCluster::up(&Options { reserve: true, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        reserve: true,
+        ..Options::default()
+    });
     let load = Load::start(cluster.mount(2).join("load"));
     let disk = cluster.disk(3).display().to_string();
     refused(&cluster, 1, &["disk", "adopt", &disk], "in use on n3");
     cluster.kill(&[3]);
-    cluster.wait_status(1, "the node is down", SOON, |s| s["nodes"][2]["up"] == false);
+    cluster.wait_status(1, "the node is down", SOON, |s| {
+        s["nodes"][2]["up"] == false
+    });
     pulsar(&cluster, 1, &["disk", "adopt", &disk]);
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
     cluster.wait_status(1, "copies have no place", SOON, |s| {
-        s["problems"].as_array().is_some_and(|problems| problems.iter().any(|p| p["code"] == "copies_lacking"))
+        s["problems"]
+            .as_array()
+            .is_some_and(|problems| problems.iter().any(|p| p["code"] == "copies_lacking"))
     });
-    let more = cluster.dir().join("state/n2/more.img").display().to_string();
+    let more = cluster
+        .dir()
+        .join("state/n2/more.img")
+        .display()
+        .to_string();
     pulsar(&cluster, 2, &["disk", "add", &more, "--size", "1G"]);
     wait_whole_on_two(&cluster);
     // The disk now belongs to this node permanently.
@@ -132,8 +169,17 @@ fn disks_of_lost_nodes_are_adopted() {
     let files = load.stop();
     check(cluster.mount(2).join("load"), files);
     // There is space for its copies on the other disk.
-    pulsar(&cluster, 1, &["mkfs", "scratch", "--copies", "1", "--size", "64M"]);
-    refused(&cluster, 1, &["fs", "delete", "nothing", "--yes"], "there is no file system nothing");
+    pulsar(
+        &cluster,
+        1,
+        &["mkfs", "scratch", "--copies", "1", "--size", "64M"],
+    );
+    refused(
+        &cluster,
+        1,
+        &["fs", "delete", "nothing", "--yes"],
+        "there is no file system nothing",
+    );
     refused(&cluster, 1, &["fs", "delete", "dev", "--yes"], "is in use");
     pulsar(&cluster, 1, &["fs", "delete", "scratch", "--yes"]);
     assert!(!pulsar(&cluster, 1, &["fs", "list"]).contains("scratch"));
@@ -145,10 +191,17 @@ fn disks_of_lost_nodes_are_adopted() {
 #[ignore = "needs root and /dev/fuse"]
 fn removed_disks_are_emptied_first() {
     // The file system is reserved, so that the other disks have no space for more copies.
-    let cluster = RealCluster::up(&Options { reserve: true, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        reserve: true,
+        ..Options::default()
+    });
     let load = Load::start(cluster.mount(1).join("load"));
     refused(&cluster, 1, &["disk", "remove", "d3"], "room");
-    let more = cluster.dir().join("state/n3/more.img").display().to_string();
+    let more = cluster
+        .dir()
+        .join("state/n3/more.img")
+        .display()
+        .to_string();
     pulsar(&cluster, 3, &["disk", "add", &more, "--size", "1G"]);
     let told = pulsar(&cluster, 1, &["disk", "remove", "d3"]);
     eprintln!("{told}");
@@ -166,17 +219,24 @@ fn removed_disks_are_emptied_first() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_witness_keeps_two_nodes_going() {
-    let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
     let token = pulsar(&cluster, 1, &["token"]);
     let (witness, output) = Joined::make(&cluster, &token, "witness", &free_address(), None);
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
-    let can_lose = |level: &'static str| move |status: &serde_json::Value| status["can_lose_node"]["level"] == level;
+    let can_lose = |level: &'static str| {
+        move |status: &serde_json::Value| status["can_lose_node"]["level"] == level
+    };
     for (lost, stays) in [(1, 2), (2, 1)] {
         cluster.wait_status(stays, "any node can be lost", SOON, can_lose("ok"));
         let dir = cluster.mount(stays).join(format!("load-{lost}"));
         let load = Load::start(dir.clone());
         cluster.kill(&[lost]);
-        cluster.wait_status(stays, "the node is down", SOON, |s| s["nodes"][lost - 1]["up"] == false);
+        cluster.wait_status(stays, "the node is down", SOON, |s| {
+            s["nodes"][lost - 1]["up"] == false
+        });
         check(dir, load.stop());
         cluster.start(&[lost]);
     }
@@ -187,11 +247,13 @@ fn a_witness_keeps_two_nodes_going() {
     check(cluster.mount(2).join("load"), load.stop());
 }
 
-/// Waits until all data is on two nodes. The status still warns, because the cluster cannot lose another node.
+/// Waits until all data is on two nodes. The status still warns, because the cluster cannot lose
+/// another node.
 #[track_caller]
 fn wait_whole_on_two(cluster: &RealCluster) {
     cluster.wait_status(1, "all data is on two nodes", SOON, |s| {
-        s["data_safe"]["level"] == "ok" && s["nodes"].as_array().is_some_and(|nodes| nodes.len() == 2)
+        s["data_safe"]["level"] == "ok"
+            && s["nodes"].as_array().is_some_and(|nodes| nodes.len() == 2)
     });
 }
 
@@ -200,7 +262,9 @@ fn wait_whole_on_two(cluster: &RealCluster) {
 fn removed_nodes_and_tokens_are_refused() {
     let cluster = RealCluster::up(&Options::default());
     cluster.kill(&[3]);
-    cluster.wait_status(1, "the node is down", SOON, |s| s["nodes"][2]["up"] == false);
+    cluster.wait_status(1, "the node is down", SOON, |s| {
+        s["nodes"][2]["up"] == false
+    });
     pulsar(&cluster, 1, &["node", "remove", "n3"]);
     // The node was only switched off. When its daemon learns of the removal, it ends.
     let started = cluster.pulsar(3, &["start"]).expect("pulsar start runs");
@@ -211,23 +275,41 @@ fn removed_nodes_and_tokens_are_refused() {
             std::thread::sleep(Duration::from_millis(50));
         }
     });
-    assert_eq!(cluster.status(1).expect("a status")["nodes"].as_array().map(Vec::len), Some(2));
+    assert_eq!(
+        cluster.status(1).expect("a status")["nodes"]
+            .as_array()
+            .map(Vec::len),
+        Some(2)
+    );
 
     let stolen = pulsar(&cluster, 1, &["token"]);
     pulsar(&cluster, 2, &["token", "revoke", stolen.trim()]);
     let (_thief, output) = Joined::with(&cluster, &stolen, "thief", &free_address());
-    assert!(output.code != 0 && output.errors.contains("revoked"), "{}{}", output.text, output.errors);
+    assert!(
+        output.code != 0 && output.errors.contains("revoked"),
+        "{}{}",
+        output.text,
+        output.errors
+    );
     let single = pulsar(&cluster, 1, &["token", "--uses", "1", "--valid", "1h"]);
     let (_first, output) = Joined::with(&cluster, &single, "n4", &free_address());
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
     let (_second, output) = Joined::with(&cluster, &single, "n5", &free_address());
-    assert!(output.code != 0 && output.errors.contains("used up"), "{}{}", output.text, output.errors);
+    assert!(
+        output.code != 0 && output.errors.contains("used up"),
+        "{}{}",
+        output.text,
+        output.errors
+    );
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn one_survivor_of_three_continues() {
-    let cluster = RealCluster::up(&Options { copies: 3, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        copies: 3,
+        ..Options::default()
+    });
     let load = Load::start(cluster.mount(1).join("load"));
     let last = cluster.mount(3).join("load/20");
     within(SOON, "some files", move || {
@@ -237,7 +319,12 @@ fn one_survivor_of_three_continues() {
     });
     let files = load.stop();
     cluster.stop(&[2]);
-    refused(&cluster, 2, &["recover", "--accept-loss"], "has its majority");
+    refused(
+        &cluster,
+        2,
+        &["recover", "--accept-loss"],
+        "has its majority",
+    );
     cluster.start(&[2]);
     cluster.wait_healthy();
     cluster.kill(&[1, 2, 3]);
@@ -246,11 +333,17 @@ fn one_survivor_of_three_continues() {
         fs::remove_dir_all(cluster.dir().join(format!("state/n{lost}/data"))).expect("its state");
     }
     let told = pulsar(&cluster, 2, &["recover"]);
-    assert!(told.contains("has a copy of everything") && told.contains("Nothing was changed"), "{told}");
+    assert!(
+        told.contains("has a copy of everything") && told.contains("Nothing was changed"),
+        "{told}"
+    );
     pulsar(&cluster, 2, &["recover", "--accept-loss"]);
     cluster.start(&[2]);
-    cluster
-        .wait_status(2, "it serves its mount again", SOON, |s| s["mounts"].as_array().is_some_and(|mounts| !mounts.is_empty()));
+    cluster.wait_status(2, "it serves its mount again", SOON, |s| {
+        s["mounts"]
+            .as_array()
+            .is_some_and(|mounts| !mounts.is_empty())
+    });
     check(cluster.mount(2).join("load"), files);
     for lost in ["n1", "n3"] {
         pulsar(&cluster, 2, &["node", "remove", lost, "--accept-loss"]);
@@ -266,7 +359,10 @@ fn one_survivor_of_three_continues() {
 fn a_removal_awaits_no_other_lost_node() {
     let cluster = RealCluster::up(&Options::default());
     for node in 1..=3 {
-        sh(&cluster.mount(node), &format!("dd if=/dev/zero of={node} bs=1M count=1 conv=fsync status=none"));
+        sh(
+            &cluster.mount(node),
+            &format!("dd if=/dev/zero of={node} bs=1M count=1 conv=fsync status=none"),
+        );
     }
     cluster.kill(&[1, 2, 3]);
     let told = cluster.dev(&["start", "2"]);
@@ -277,7 +373,12 @@ fn a_removal_awaits_no_other_lost_node() {
     let told = cluster.dev(&["start", "2"]);
     assert!(told.contains("hold a majority of the votes"), "{told}");
     pulsar(&cluster, 2, &["node", "remove", "n1", "--accept-loss"]);
-    refused(&cluster, 2, &["node", "remove", "n3", "--accept-loss"], "pulsar fs delete dev");
+    refused(
+        &cluster,
+        2,
+        &["node", "remove", "n3", "--accept-loss"],
+        "pulsar fs delete dev",
+    );
 }
 
 /// Waits until a node votes again. Then checks that the cluster continues when another node dies.
@@ -285,7 +386,9 @@ fn votes_again(cluster: &RealCluster, node: usize, files: u32) {
     cluster.start(&[node]);
     cluster.wait_healthy();
     for observer in 1..=3 {
-        cluster.wait_status(observer, "any node can be lost", SOON, |status| status["can_lose_node"]["level"] == "ok");
+        cluster.wait_status(observer, "any node can be lost", SOON, |status| {
+            status["can_lose_node"]["level"] == "ok"
+        });
     }
     let other = if node == 1 { 2 } else { 1 };
     cluster.kill(&[other]);
@@ -327,15 +430,31 @@ fn voters_without_raft_state_rejoin() {
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_sole_voter_recovers_from_its_disks() {
-    let cluster = RealCluster::up(&Options { nodes: 1, copies: 1, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 1,
+        copies: 1,
+        ..Options::default()
+    });
     fs::write(cluster.mount(1).join("file"), "data").expect("a file");
     cluster.stop(&[1]);
-    fs::remove_file(cluster.dir().join("state/n1/data/raft.redb")).expect("the Raft state can be removed");
+    fs::remove_file(cluster.dir().join("state/n1/data/raft.redb"))
+        .expect("the Raft state can be removed");
     refused(&cluster, 1, &["start"], "pulsar recover");
     let state = cluster.dir().join("state/n1/data");
     sh(&state, "ln -s nowhere/file raft.redb.before-recover");
-    refused(&cluster, 1, &["recover", "--accept-loss"], "nothing was changed");
-    assert_eq!(sh(&state, "find . -path './losses.d/*' -o -name '*.before-recover'"), "");
+    refused(
+        &cluster,
+        1,
+        &["recover", "--accept-loss"],
+        "nothing was changed",
+    );
+    assert_eq!(
+        sh(
+            &state,
+            "find . -path './losses.d/*' -o -name '*.before-recover'"
+        ),
+        ""
+    );
     pulsar(&cluster, 1, &["recover", "--accept-loss"]);
     cluster.start(&[1]);
     let file = cluster.mount(1).join("file");
@@ -350,8 +469,16 @@ fn a_sole_voter_recovers_from_its_disks() {
 #[ignore = "long: fills a file system; alone, because it calls sync"]
 fn full_file_systems_grow_online() {
     // Only a reserved file system needs `fs grow`.
-    let cluster = RealCluster::up(&Options { disk_size: "256M", reserve: true, ..Options::default() });
-    let total = |node: usize| nix::sys::statvfs::statvfs(&cluster.mount(node)).expect("its size").blocks();
+    let cluster = RealCluster::up(&Options {
+        disk_size: "256M",
+        reserve: true,
+        ..Options::default()
+    });
+    let total = |node: usize| {
+        nix::sys::statvfs::statvfs(&cluster.mount(node))
+            .expect("its size")
+            .blocks()
+    };
     let before = total(3);
     let write = |node: usize, name: &str| {
         let data = name.repeat(1 << 20);
@@ -362,14 +489,24 @@ fn full_file_systems_grow_online() {
                 break;
             }
         }
-        sh(&cluster.mount(node), &format!("rm -f {name}{written}; sync"));
+        sh(
+            &cluster.mount(node),
+            &format!("rm -f {name}{written}; sync"),
+        );
         written
     };
     let first = write(1, "a");
-    assert!((100..400).contains(&first), "{first} MiB were written before the file system was full");
+    assert!(
+        (100..400).contains(&first),
+        "{first} MiB were written before the file system was full"
+    );
     refused(&cluster, 1, &["fs", "grow", "dev"], "too little free space");
     for node in [1, 2] {
-        let disk = cluster.dir().join(format!("state/n{node}/more.img")).display().to_string();
+        let disk = cluster
+            .dir()
+            .join(format!("state/n{node}/more.img"))
+            .display()
+            .to_string();
         pulsar(&cluster, node, &["disk", "add", &disk, "--size", "512M"]);
     }
     assert!(pulsar(&cluster, 3, &["fs", "grow", "dev", "--dry-run"]).contains("would grow"));
@@ -378,7 +515,13 @@ fn full_file_systems_grow_online() {
     for node in 1..=3 {
         within(SOON, "all nodes see the new size", {
             let mount = cluster.mount(node);
-            move || while nix::sys::statvfs::statvfs(&mount).expect("its size").blocks() < before + 100_000 {}
+            move || {
+                while nix::sys::statvfs::statvfs(&mount)
+                    .expect("its size")
+                    .blocks()
+                    < before + 100_000
+                {}
+            }
         });
     }
     let second = write(3, "b");
@@ -388,7 +531,10 @@ fn full_file_systems_grow_online() {
     for (name, count) in [("a", first), ("b", second)] {
         for i in 0..count {
             let data = fs::read(cluster.mount(1).join(format!("{name}{i}"))).expect("a file");
-            assert!(data.len() == 1 << 20 && data.iter().all(|byte| *byte == name.as_bytes()[0]), "{name}{i}");
+            assert!(
+                data.len() == 1 << 20 && data.iter().all(|byte| *byte == name.as_bytes()[0]),
+                "{name}{i}"
+            );
         }
     }
     cluster.start(&[2]);

@@ -14,12 +14,23 @@ pub(crate) fn script(name: &str, args: &[&str], needs: &[&str], limit: Duration)
 }
 
 fn script_with(sizes: &[(&str, u32)], name: &str, args: &[&str], needs: &[&str], limit: Duration) {
-    if let Some(path) = needs.iter().find(|path| !Path::new(path).exists() && std::env::var_os("PULSAR_TEST_ALL").is_none()) {
+    if let Some(path) = needs
+        .iter()
+        .find(|path| !Path::new(path).exists() && std::env::var_os("PULSAR_TEST_ALL").is_none())
+    {
         return harness::skip(&format!("{path} is not installed"));
     }
     let dir = tempfile::tempdir_in(base()).expect("a directory");
-    let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clusters").join(name));
-    script.arg(pulsar()).args(args).current_dir(dir.path()).envs(sizes.iter().map(|(name, size)| (name, size.to_string())));
+    let mut script = Command::new(
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("tests/clusters")
+            .join(name),
+    );
+    script
+        .arg(pulsar())
+        .args(args)
+        .current_dir(dir.path())
+        .envs(sizes.iter().map(|(name, size)| (name, size.to_string())));
     let output = run(script, limit).expect("the script ends");
     assert_eq!(output.code, 0, "{}{}", output.errors, output.text);
     print!("{}", output.text);
@@ -34,15 +45,29 @@ fn rounds() -> u32 {
 fn has_engines() -> bool {
     let usual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools/engines");
     std::env::var_os("ENGINES").is_some() || usual.exists() || {
-        harness::skip("Docker and Kubernetes are missing; with micromamba, 'tests/fetch.sh engines target/tools' gets them");
+        harness::skip(
+            "Docker and Kubernetes are missing; with micromamba, 'tests/fetch.sh engines \
+             target/tools' gets them",
+        );
         false
     }
 }
 
 fn drill(faults: &str) {
     let rounds = rounds();
-    let needs = [SYSTEMD, POSTGRES, "/usr/sbin/nginx", "/usr/bin/sqlite3", "/usr/bin/jq"];
-    script("long_drills.sh", &[faults, &rounds.to_string()], &needs, LIMIT + Duration::from_secs(150) * rounds);
+    let needs = [
+        SYSTEMD,
+        POSTGRES,
+        "/usr/sbin/nginx",
+        "/usr/bin/sqlite3",
+        "/usr/bin/jq",
+    ];
+    script(
+        "long_drills.sh",
+        &[faults, &rounds.to_string()],
+        &needs,
+        LIMIT + Duration::from_secs(150) * rounds,
+    );
 }
 
 #[test]
@@ -60,13 +85,25 @@ fn a_unit_outlives_its_machines() {
 #[test]
 #[ignore = "long: needs systemd, logind and Debian's PostgreSQL"]
 fn no_slip_runs_a_service_twice() {
-    script("long_twice.sh", &[], &[SYSTEMD, POSTGRES, "/usr/bin/dbus-daemon", "/usr/bin/apt"], LIMIT * 2);
+    script(
+        "long_twice.sh",
+        &[],
+        &[SYSTEMD, POSTGRES, "/usr/bin/dbus-daemon", "/usr/bin/apt"],
+        LIMIT * 2,
+    );
 }
 
 #[test]
 #[ignore = "long: needs systemd, libvirt and QEMU"]
 fn guests_migrate_and_restart_after_losses() {
-    let needs = [SYSTEMD, POSTGRES, "/usr/sbin/libvirtd", "/usr/bin/qemu-system-x86_64", "/usr/bin/qemu-img", "/usr/bin/jq"];
+    let needs = [
+        SYSTEMD,
+        POSTGRES,
+        "/usr/sbin/libvirtd",
+        "/usr/bin/qemu-system-x86_64",
+        "/usr/bin/qemu-img",
+        "/usr/bin/jq",
+    ];
     script("long_guests.sh", &[], &needs, LIMIT * 2);
 }
 
@@ -74,7 +111,12 @@ fn guests_migrate_and_restart_after_losses() {
 #[ignore = "long: needs systemd and Docker; alone, because a busy machine would prolong its cut"]
 fn docker_engines_and_a_swarm_share_volumes() {
     if has_engines() {
-        script("long_docker.sh", &[], &[SYSTEMD, POSTGRES, "/usr/bin/jq"], LIMIT * 2);
+        script(
+            "long_docker.sh",
+            &[],
+            &[SYSTEMD, POSTGRES, "/usr/bin/jq"],
+            LIMIT * 2,
+        );
     }
 }
 
@@ -91,17 +133,34 @@ fn drill_of_freezes_shows_no_error() {
 }
 
 #[test]
-#[ignore = "long: needs systemd, PostgreSQL and nginx; alone, because PostgreSQL's recovery takes a minute on a busy machine"]
+#[ignore = "long: needs systemd, PostgreSQL and nginx; alone, because PostgreSQL's recovery takes \
+            a minute on a busy machine"]
 fn drill_of_crashes_needs_no_command() {
     drill("crashes");
 }
 
 /// Each test starts a Kubernetes of its own.
 fn kubernetes(parts: &str, limit: Duration) {
-    let needs = [SYSTEMD, POSTGRES, "/usr/bin/jq", "/usr/bin/openssl", "/usr/bin/sqlite3", "/usr/bin/strace"];
-    let sizes = [("ROUNDS", rounds()), ("CLAIM_COUNT", harness::size("PULSAR_CLAIMS", 100))];
+    let needs = [
+        SYSTEMD,
+        POSTGRES,
+        "/usr/bin/jq",
+        "/usr/bin/openssl",
+        "/usr/bin/sqlite3",
+        "/usr/bin/strace",
+    ];
+    let sizes = [
+        ("ROUNDS", rounds()),
+        ("CLAIM_COUNT", harness::size("PULSAR_CLAIMS", 100)),
+    ];
     if has_engines() {
-        script_with(&sizes, "long_kubernetes.sh", &Vec::from_iter(parts.split(' ')), &needs, limit);
+        script_with(
+            &sizes,
+            "long_kubernetes.sh",
+            &Vec::from_iter(parts.split(' ')),
+            &needs,
+            limit,
+        );
     }
 }
 

@@ -1,5 +1,5 @@
-//! Tests of real clusters. They need root and /dev/fuse. `ci` runs several at once. They are one program, because each
-//! further one would take a minute to build.
+//! Tests of real clusters. They need root and /dev/fuse. `ci` runs several at once. They are one
+//! program, because each further one would take a minute to build.
 
 mod absences;
 mod backup;

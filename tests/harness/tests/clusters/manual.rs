@@ -21,5 +21,10 @@ fn commands_in_the_manual_exist() {
 #[test]
 #[ignore = "long: needs systemd"]
 fn three_machines_follow_the_readme() {
-    script("long_manual.sh", &[], &["/usr/lib/systemd/systemd", "/usr/bin/pg_createcluster"], LIMIT);
+    script(
+        "long_manual.sh",
+        &[],
+        &["/usr/lib/systemd/systemd", "/usr/bin/pg_createcluster"],
+        LIMIT,
+    );
 }

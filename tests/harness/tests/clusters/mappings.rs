@@ -1,5 +1,5 @@
-//! Shared and private mappings (`mmap`) of one file on several nodes: the data that they show, and the fate of stores into
-//! them. The tests need root and /dev/fuse. `ci` runs them.
+//! Shared and private mappings (`mmap`) of one file on several nodes: the data that they show, and
+//! the fate of stores into them. The tests need root and /dev/fuse. `ci` runs them.
 
 use crate::blocking::pause_at_once;
 use harness::cluster::{Options, RealCluster, clock};
@@ -24,25 +24,46 @@ struct Shared {
 
 impl Shared {
     fn new(pages: usize) -> Shared {
-        let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
+        let cluster = RealCluster::up(&Options {
+            nodes: 2,
+            ..Options::default()
+        });
         let paths = [1, 2].map(|node| cluster.mount(node).join("mapped"));
         fs::write(&paths[0], vec![b'.'; pages * PAGE]).expect("a file");
         let files = [0, 1].map(|at| sys::open(&paths[at], true, 0).expect("it opens"));
-        Shared { cluster, paths, files }
+        Shared {
+            cluster,
+            paths,
+            files,
+        }
     }
 }
 
-/// semantics.md: "A mapping shows another node's write after the next `read()`, `stat()`, `open()` or lock of the file on this
-/// node. Without one it takes about 30 ms, or 2 s if a program asked about the file shortly before."
+/// semantics.md: "A mapping shows another node's write after the next `read()`, `stat()`, `open()`
+/// or lock of the file on this node. Without one it takes about 30 ms, or 2 s if a program asked
+/// about the file shortly before."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn file_accesses_refresh_mappings() {
     let s = Shared::new(1);
     let read_only = File::open(&s.paths[0]).expect("it opens");
     let looks: [(&str, &dyn Fn()); 4] = [
-        ("read", &|| assert_eq!(fs::read(&s.paths[0]).expect("the read succeeds").len(), PAGE)),
-        ("stat", &|| assert!(fs::metadata(&s.paths[0]).expect("the file exists").is_file())),
-        ("fstat", &|| assert!(s.files[0].metadata().expect("the file exists").is_file())),
+        ("read", &|| {
+            assert_eq!(
+                fs::read(&s.paths[0]).expect("the read succeeds").len(),
+                PAGE
+            )
+        }),
+        ("stat", &|| {
+            assert!(
+                fs::metadata(&s.paths[0])
+                    .expect("the file exists")
+                    .is_file()
+            )
+        }),
+        ("fstat", &|| {
+            assert!(s.files[0].metadata().expect("the file exists").is_file())
+        }),
         ("open", &|| drop(File::open(&s.paths[0]).expect("it opens"))),
     ];
     for file in [&read_only, &s.files[0]] {
@@ -50,16 +71,27 @@ fn file_accesses_refresh_mappings() {
         for round in 0..30u8 {
             let (what, look) = looks[usize::from(round) % looks.len()];
             assert_eq!(map.load(0, 1).expect("a load").len(), 1);
-            s.files[1].write_all_at(&[b'a' + round % 20; 50], 0).expect("a write");
+            s.files[1]
+                .write_all_at(&[b'a' + round % 20; 50], 0)
+                .expect("a write");
             look();
-            assert_eq!(map.load(0, 50).expect("a load"), [b'a' + round % 20; 50], "round {round}, after {what}");
+            assert_eq!(
+                map.load(0, 50).expect("a load"),
+                [b'a' + round % 20; 50],
+                "round {round}, after {what}"
+            );
         }
         // Now no call refreshes the mapping.
         for round in 0..5u8 {
-            s.files[1].write_all_at(&[b'0' + round; 50], 0).expect("a write");
+            s.files[1]
+                .write_all_at(&[b'0' + round; 50], 0)
+                .expect("a write");
             let begun = clock();
             while map.load(0, 50).expect("a load") != [b'0' + round; 50] {
-                assert!(clock() - begun < Duration::from_secs(4), "round {round}: a mapping stays stale for seconds");
+                assert!(
+                    clock() - begun < Duration::from_secs(4),
+                    "round {round}: a mapping stays stale for seconds"
+                );
             }
             eprintln!("without a look: {:?}", clock() - begun);
         }
@@ -67,8 +99,8 @@ fn file_accesses_refresh_mappings() {
     drop(s.cluster);
 }
 
-/// Does the same as SQLite with `PRAGMA mmap_size`: two nodes count in turn, read through a mapping, and write with
-/// `write()`.
+/// Does the same as SQLite with `PRAGMA mmap_size`: two nodes count in turn, read through a
+/// mapping, and write with `write()`.
 /// semantics.md: "SQLite's rollback journal works on all nodes, also with `PRAGMA mmap_size`."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
@@ -84,23 +116,40 @@ fn a_lock_refreshes_a_files_mappings() {
                     for _ in 0..200 {
                         sys::lock(file, kind, LockMode::Write, 0, 0, true).expect("a lock");
                         for place in [0, 2 * PAGE + 8] {
-                            let count = u64::from_le_bytes(map.load(place, 8).expect("a load").try_into().expect("8 bytes"));
-                            file.write_all_at(&(count + 1).to_le_bytes(), place as u64).expect("a write");
-                            // This loads the page into this node's cache. The other node's next write makes it outdated.
-                            assert_eq!(map.load(place, 8).expect("a load"), (count + 1).to_le_bytes(), "{kind:?}");
+                            let count = u64::from_le_bytes(
+                                map.load(place, 8)
+                                    .expect("a load")
+                                    .try_into()
+                                    .expect("8 bytes"),
+                            );
+                            file.write_all_at(&(count + 1).to_le_bytes(), place as u64)
+                                .expect("a write");
+                            // This loads the page into this node's cache. The other node's next
+                            // write makes it outdated.
+                            assert_eq!(
+                                map.load(place, 8).expect("a load"),
+                                (count + 1).to_le_bytes(),
+                                "{kind:?}"
+                            );
                         }
-                        sys::lock(file, kind, LockMode::Unlock, 0, 0, true).expect("it is unlocked");
+                        sys::lock(file, kind, LockMode::Unlock, 0, 0, true)
+                            .expect("it is unlocked");
                     }
                 });
             }
         });
         let bytes = fs::read(&s.paths[0]).expect("the read succeeds");
-        assert_eq!([bytes[0], bytes[2 * PAGE + 8]], [144; 2], "{kind:?}: 400 counts, as a byte");
+        assert_eq!(
+            [bytes[0], bytes[2 * PAGE + 8]],
+            [144; 2],
+            "{kind:?}: 400 counts, as a byte"
+        );
     }
     drop(s.cluster);
 }
 
-/// semantics.md: "Other nodes see a store after `msync`, `munmap`, or the `close` of any descriptor of the file."
+/// semantics.md: "Other nodes see a store after `msync`, `munmap`, or the `close` of any descriptor
+/// of the file."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn other_nodes_see_synced_stores() {
@@ -133,28 +182,55 @@ fn other_nodes_see_synced_stores() {
 #[ignore = "needs root and /dev/fuse"]
 fn one_page_keeps_stores_of_two_nodes() {
     let s = Shared::new(3);
-    let mut maps = [0, 1].map(|at| Mapping::new(&s.files[at], 3 * PAGE, true).expect("mmap succeeds"));
+    let mut maps =
+        [0, 1].map(|at| Mapping::new(&s.files[at], 3 * PAGE, true).expect("mmap succeeds"));
     for round in 0..20u8 {
         let bytes = [b'A' + round, b'a' + round];
-        s.files[0].write_all_at(&[b'-'; PAGE], PAGE as u64).expect("a write");
+        s.files[0]
+            .write_all_at(&[b'-'; PAGE], PAGE as u64)
+            .expect("a write");
         for at in [0, 1] {
-            assert_eq!(s.files[at].metadata().expect("a look").len(), 3 * PAGE as u64);
-            assert!(maps[at].load(PAGE, PAGE).expect("a load") == [b'-'; PAGE], "round {round}: the page as it was");
+            assert_eq!(
+                s.files[at].metadata().expect("a look").len(),
+                3 * PAGE as u64
+            );
+            assert!(
+                maps[at].load(PAGE, PAGE).expect("a load") == [b'-'; PAGE],
+                "round {round}: the page as it was"
+            );
         }
         // The nodes store alternate bytes.
         for at in [0, 1] {
-            (0..100).for_each(|n| maps[at].store(PAGE + 700 + 2 * n + at, &[bytes[at]]).expect("a store"));
+            (0..100).for_each(|n| {
+                maps[at]
+                    .store(PAGE + 700 + 2 * n + at, &[bytes[at]])
+                    .expect("a store")
+            });
         }
         let first = usize::from(round) % 2;
         for at in [first, 1 - first] {
             maps[at].sync().expect("msync");
         }
-        let right = [vec![b'.'; PAGE], vec![b'-'; 700], bytes.repeat(100), vec![b'-'; PAGE - 900], vec![b'.'; PAGE]].concat();
+        let right = [
+            vec![b'.'; PAGE],
+            vec![b'-'; 700],
+            bytes.repeat(100),
+            vec![b'-'; PAGE - 900],
+            vec![b'.'; PAGE],
+        ]
+        .concat();
         for path in &s.paths {
-            assert!(fs::read(path).expect("the read succeeds") == right, "round {round}");
+            assert!(
+                fs::read(path).expect("the read succeeds") == right,
+                "round {round}"
+            );
         }
         for (at, map) in maps.iter().enumerate() {
-            assert!(map.load(0, 3 * PAGE).expect("a load") == right, "round {round}: the mapping of n{}", at + 1);
+            assert!(
+                map.load(0, 3 * PAGE).expect("a load") == right,
+                "round {round}: the mapping of n{}",
+                at + 1
+            );
         }
     }
     s.cluster.fsck(1);
@@ -176,25 +252,54 @@ fn stores_preserve_adjacent_remote_writes() {
             |f| f.write_all_at(b"precious", 500).expect("a write"),
             || [&[b'.'; 500][..], b"precious", &[b'.'; 492]].concat(),
         ),
-        ("appended", |f| f.write_all_at(b"precious", 1000).expect("a write"), || [&[b'.'; 1000][..], b"precious"].concat()),
-        ("written anew", |f| f.set_len(0).and_then(|()| f.write_all_at(b"all new", 0)).expect("a write"), || b"all new".to_vec()),
+        (
+            "appended",
+            |f| f.write_all_at(b"precious", 1000).expect("a write"),
+            || [&[b'.'; 1000][..], b"precious"].concat(),
+        ),
+        (
+            "written anew",
+            |f| {
+                f.set_len(0)
+                    .and_then(|()| f.write_all_at(b"all new", 0))
+                    .expect("a write")
+            },
+            || b"all new".to_vec(),
+        ),
         (
             "truncated and extended",
-            |f| f.set_len(10).and_then(|()| f.set_len(1000)).expect("truncate succeeds"),
+            |f| {
+                f.set_len(10)
+                    .and_then(|()| f.set_len(1000))
+                    .expect("truncate succeeds")
+            },
             || [&[b'.'; 10][..], &[0; 990]].concat(),
         ),
     ];
     let looks: [(&str, Look); 3] = [
         ("nothing", |_| {}),
-        ("a look", |f| assert!(f.metadata().expect("the file exists").is_file())),
-        ("a read", |f| assert_eq!(f.read_at(&mut [0; 7], 0).expect("the read succeeds"), 7)),
+        ("a look", |f| {
+            assert!(f.metadata().expect("the file exists").is_file())
+        }),
+        ("a read", |f| {
+            assert_eq!(f.read_at(&mut [0; 7], 0).expect("the read succeeds"), 7)
+        }),
     ];
-    for (round, (what, change, right)) in (0..24).flat_map(|round| changes.map(|change| (round, change))) {
+    for (round, (what, change, right)) in
+        (0..24).flat_map(|round| changes.map(|change| (round, change)))
+    {
         let (between, look) = looks[round % looks.len()];
-        s.files[0].set_len(0).and_then(|()| s.files[0].write_all_at(&text(), 0)).expect("a write");
+        s.files[0]
+            .set_len(0)
+            .and_then(|()| s.files[0].write_all_at(&text(), 0))
+            .expect("a write");
         let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
-        assert!(map.load(0, 1000).expect("a load") == text(), "round {round}");
-        // Store before or after the other node's change, in a page that this node has already cached.
+        assert!(
+            map.load(0, 1000).expect("a load") == text(),
+            "round {round}"
+        );
+        // Store before or after the other node's change, in a page that this node has already
+        // cached.
         let mut store = || map.store(3, b"S").expect("a store");
         let stores_first = round % 2 == 0;
         if stores_first {
@@ -211,18 +316,34 @@ fn stores_preserve_adjacent_remote_writes() {
         right[3] = b'S';
         for path in &s.paths {
             let bytes = fs::read(path).expect("the read succeeds");
-            assert!(bytes == right, "round {round}: {what}, then {between}: {:?}", String::from_utf8_lossy(&bytes));
+            assert!(
+                bytes == right,
+                "round {round}: {what}, then {between}: {:?}",
+                String::from_utf8_lossy(&bytes)
+            );
         }
     }
     // The kernel also zeroes the hole in its cached page. That must not count as a store.
-    s.files[0].set_len(0).and_then(|()| s.files[0].write_all_at(&text(), 0)).expect("a write");
+    s.files[0]
+        .set_len(0)
+        .and_then(|()| s.files[0].write_all_at(&text(), 0))
+        .expect("a write");
     let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
     assert!(map.load(0, 1000).expect("a load") == text());
-    sys::fallocate(&s.files[0], libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 400, 300).expect("a hole");
+    sys::fallocate(
+        &s.files[0],
+        libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+        400,
+        300,
+    )
+    .expect("a hole");
     map.store(3, b"S").expect("a store");
     s.files[1].write_all_at(b"precious", 500).expect("a write");
     map.sync().expect("msync");
-    assert_eq!(fs::read(&s.paths[1]).expect("the read succeeds")[500..508], *b"precious");
+    assert_eq!(
+        fs::read(&s.paths[1]).expect("the read succeeds")[500..508],
+        *b"precious"
+    );
     s.cluster.fsck(1);
 }
 
@@ -234,12 +355,17 @@ fn stores_count_up_to_the_known_size() {
     for round in 0..10u8 {
         s.files[0].set_len(100).expect("truncate succeeds");
         let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
-        s.files[1].write_all_at(&[b'b'; 200], 100).expect("it can grow");
+        s.files[1]
+            .write_all_at(&[b'b'; 200], 100)
+            .expect("it can grow");
         assert_eq!(s.files[0].metadata().expect("a look").len(), 300);
         map.store(200, &[round]).expect("a store");
         map.sync().expect("msync");
         let right = [vec![b'b'; 100], vec![round], vec![b'b'; 99]].concat();
-        assert!(fs::read(&s.paths[1]).expect("the read succeeds")[100..] == right, "round {round}");
+        assert!(
+            fs::read(&s.paths[1]).expect("the read succeeds")[100..] == right,
+            "round {round}"
+        );
     }
     drop(s.cluster);
 }
@@ -253,7 +379,9 @@ fn synced_stores_never_replace_later_writes() {
     for round in 0..10u8 {
         map.store(3, &[b'A' + round]).expect("a store");
         map.sync().expect("msync");
-        s.files[1].write_all_at(&[b'a' + round], 3).expect("a write");
+        s.files[1]
+            .write_all_at(&[b'a' + round], 3)
+            .expect("a write");
         // This also holds for a page that this node has cached before the write.
         map.store(100, &[round]).expect("a store");
         map.sync().expect("msync");
@@ -273,30 +401,52 @@ fn lost_stores_can_be_repeated() {
     cluster.wait_healthy();
     let [near, far] = [1, 3].map(|node| cluster.mount(node).join("mapped"));
     fs::write(&near, [b'.'; PAGE]).expect("a file");
-    // Keep no descriptor open. When this process starts others, they close its descriptors, and that would wait for the
-    // stopped daemon.
+    // Keep no descriptor open. When this process starts others, they close its descriptors, and
+    // that would wait for the stopped daemon.
     let open = || sys::open(&far, true, 0).expect("it opens");
     let mut map = Mapping::new(&open(), PAGE, true).expect("mmap succeeds");
     map.store(3, b"lost").expect("a store");
     map.store(100, b"lost").expect("a store");
-    File::open(&near).and_then(|file| file.sync_all()).expect("the sync succeeds");
-    // The close writes the page back, but the data is not on the disks when the others continue without this node.
+    File::open(&near)
+        .and_then(|file| file.sync_all())
+        .expect("the sync succeeds");
+    // The close writes the page back, but the data is not on the disks when the others continue
+    // without this node.
     drop(open());
     pause_at_once(&cluster, 3);
-    cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| s["can_lose_node"]["level"] != "ok");
+    cluster.wait_status(1, "a node is gone", Duration::from_secs(20), |s| {
+        s["can_lose_node"]["level"] != "ok"
+    });
     let file = sys::open(&near, true, 0).expect("it opens");
-    assert_eq!(fs::read(&near).expect("the read succeeds")[3..7], *b"....", "nothing was lost");
-    file.write_all_at(b"precious", 100).and_then(|()| file.sync_all()).expect("the write succeeds");
+    assert_eq!(
+        fs::read(&near).expect("the read succeeds")[3..7],
+        *b"....",
+        "nothing was lost"
+    );
+    file.write_all_at(b"precious", 100)
+        .and_then(|()| file.sync_all())
+        .expect("the write succeeds");
     cluster.verb("resume", &[3]);
     cluster.wait_healthy();
-    assert_eq!(map.sync().expect_err("it was lost").raw_os_error(), Some(libc::EIO));
+    assert_eq!(
+        map.sync().expect_err("it was lost").raw_os_error(),
+        Some(libc::EIO)
+    );
     drop(map);
     crate::common::pulsar(&cluster, 3, &["losses", "ack"]);
     let mut map = Mapping::new(&open(), PAGE, true).expect("mmap succeeds");
     map.store(3, b"lost").expect("a store");
     map.store(50, b"new").expect("a store");
     map.sync().expect("msync");
-    let right = [&b"...lost"[..], &[b'.'; 43], b"new", &[b'.'; 47], b"precious", &[b'.'; PAGE - 108]].concat();
+    let right = [
+        &b"...lost"[..],
+        &[b'.'; 43],
+        b"new",
+        &[b'.'; 47],
+        b"precious",
+        &[b'.'; PAGE - 108],
+    ]
+    .concat();
     for path in [&near, &far] {
         let bytes = fs::read(path).expect("the read succeeds");
         assert!(bytes == right, "{}", String::from_utf8_lossy(&bytes[..120]));
@@ -324,7 +474,9 @@ fn stores_during_truncation_preserve_later_writes() {
         for round in 0..4000 {
             s.files[1].set_len(5).expect("truncate succeeds");
             std::thread::sleep(Duration::from_micros(200 * (round % 7)));
-            s.files[1].write_all_at(&[b'b'; PAGE - 5], 5).expect("a write");
+            s.files[1]
+                .write_all_at(&[b'b'; PAGE - 5], 5)
+                .expect("a write");
             for _ in 0..8 {
                 let mut bytes = [0; PAGE];
                 s.files[1].read_exact_at(&mut bytes, 0).expect("a read");
@@ -356,7 +508,9 @@ fn copies_into_a_page_keep_its_stores() {
                 let found = [0, 3 * PAGE - 1].map(|at| map.load(at, 1).expect("a load")[0]);
                 assert!(found == last, "round {round}: a store is lost");
                 last = [round as u8; 2];
-                [0, 3 * PAGE - 1].into_iter().for_each(|at| map.store(at, &last[..1]).expect("a store"));
+                [0, 3 * PAGE - 1]
+                    .into_iter()
+                    .for_each(|at| map.store(at, &last[..1]).expect("a store"));
             }
         });
         for _ in 0..500 {
@@ -364,7 +518,8 @@ fn copies_into_a_page_keep_its_stores() {
             let (mut done, len) = (0, 2 * PAGE);
             while done < len {
                 let at = 1000 + done as u64;
-                done += sys::copy_range(&source, done as u64, &s.files[0], at, len - done).expect("it can be copied");
+                done += sys::copy_range(&source, done as u64, &s.files[0], at, len - done)
+                    .expect("it can be copied");
             }
         }
         is_over.store(true, Ordering::SeqCst);
@@ -374,7 +529,8 @@ fn copies_into_a_page_keep_its_stores() {
     assert!(bytes[1000..][..2 * PAGE] == [b'c'; 2 * PAGE] && bytes[1..1000] == [b'.'; 999]);
 }
 
-/// semantics.md: "A time or capability that a program sets after a store stays when the kernel writes the page back."
+/// semantics.md: "A time or capability that a program sets after a store stays when the kernel
+/// writes the page back."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn write_back_keeps_later_times_and_capabilities() {
@@ -385,19 +541,38 @@ fn write_back_keeps_later_times_and_capabilities() {
         map.store(0, &[round; 10]).expect("a store");
         sys::set_xattr(&s.paths[0], "security.capability", CAPABILITY).expect("a capability");
         map.sync().expect("msync");
-        assert_eq!(sys::get_xattr(&s.paths[1], "security.capability").expect("the capability"), CAPABILITY, "round {round}");
+        assert_eq!(
+            sys::get_xattr(&s.paths[1], "security.capability").expect("the capability"),
+            CAPABILITY,
+            "round {round}"
+        );
         map.store(0, &[round + 10; 10]).expect("a store");
         s.files[0].set_modified(past).expect("a time");
         drop(map);
         for path in &s.paths {
-            assert_eq!(fs::metadata(path).and_then(|m| m.modified()).expect("a time"), past, "round {round}");
-            assert_eq!(fs::read(path).expect("the read succeeds")[..10], [round + 10; 10]);
+            assert_eq!(
+                fs::metadata(path)
+                    .and_then(|m| m.modified())
+                    .expect("a time"),
+                past,
+                "round {round}"
+            );
+            assert_eq!(
+                fs::read(path).expect("the read succeeds")[..10],
+                [round + 10; 10]
+            );
         }
         // The size can also be set while a store is not written back yet.
         let mut map = Mapping::new(&s.files[0], PAGE, true).expect("mmap succeeds");
         map.store(0, &[round + 100; 10]).expect("a store");
-        s.files[0].set_len(5).and_then(|()| s.files[0].set_len(PAGE as u64)).expect("truncate succeeds");
-        assert_eq!(fs::read(&s.paths[1]).expect("the read succeeds")[..10], [[round + 100; 5], [0; 5]].concat());
+        s.files[0]
+            .set_len(5)
+            .and_then(|()| s.files[0].set_len(PAGE as u64))
+            .expect("truncate succeeds");
+        assert_eq!(
+            fs::read(&s.paths[1]).expect("the read succeeds")[..10],
+            [[round + 100; 5], [0; 5]].concat()
+        );
     }
     drop(s.cluster);
 }
@@ -409,40 +584,69 @@ fn stores_into_a_private_mapping_stay_there() {
     let s = Shared::new(3);
     for (round, how) in [(1u8, "read-only"), (2, "for writing"), (3, "read-only")] {
         let read_only = File::open(&s.paths[0]).expect("it opens");
-        let file = if how == "read-only" { &read_only } else { &s.files[0] };
-        s.files[1].write_all_at(&[round; 3 * PAGE], 0).expect("a write");
+        let file = if how == "read-only" {
+            &read_only
+        } else {
+            &s.files[0]
+        };
+        s.files[1]
+            .write_all_at(&[round; 3 * PAGE], 0)
+            .expect("a write");
         let mut map = Mapping::private(file, 3 * PAGE).expect("mmap succeeds");
         file.metadata().expect("a look");
-        assert!(map.load(0, 3 * PAGE).expect("a load") == [round; 3 * PAGE], "{how}: what another node wrote");
+        assert!(
+            map.load(0, 3 * PAGE).expect("a load") == [round; 3 * PAGE],
+            "{how}: what another node wrote"
+        );
         map.store(100, &[b'x'; PAGE]).expect("a store");
         map.sync().expect("msync");
         // Neither a shared mapping of the file nor a read on any node may show the store.
         let other = Mapping::new(&s.files[0], 3 * PAGE, false).expect("mmap succeeds");
         let unchanged = |what: &str, byte: u8| {
             for path in &s.paths {
-                assert!(fs::read(path).expect("the read succeeds") == [byte; 3 * PAGE], "{how}: the file, {what}");
+                assert!(
+                    fs::read(path).expect("the read succeeds") == [byte; 3 * PAGE],
+                    "{how}: the file, {what}"
+                );
             }
-            assert!(other.load(0, 3 * PAGE).expect("a load") == [byte; 3 * PAGE], "{how}: a shared mapping, {what}");
+            assert!(
+                other.load(0, 3 * PAGE).expect("a load") == [byte; 3 * PAGE],
+                "{how}: a shared mapping, {what}"
+            );
         };
         unchanged("after a store", round);
         // Pages with a store now belong to the mapping. All others still show the file.
-        s.files[1].write_all_at(&[round + 100; 3 * PAGE], 0).expect("a write");
+        s.files[1]
+            .write_all_at(&[round + 100; 3 * PAGE], 0)
+            .expect("a write");
         file.metadata().expect("a look");
-        let right = [vec![round; 100], vec![b'x'; PAGE], vec![round; PAGE - 100], vec![round + 100; PAGE]].concat();
-        assert!(map.load(0, 3 * PAGE).expect("a load") == right, "{how}: after another node's write");
+        let right = [
+            vec![round; 100],
+            vec![b'x'; PAGE],
+            vec![round; PAGE - 100],
+            vec![round + 100; PAGE],
+        ]
+        .concat();
+        assert!(
+            map.load(0, 3 * PAGE).expect("a load") == right,
+            "{how}: after another node's write"
+        );
         drop(map);
         unchanged("when the mapping is gone", round + 100);
     }
     s.cluster.fsck(1);
 }
 
-/// semantics.md: "A truncation on another node discards stores beyond the cut, unless the file has grown again."
+/// semantics.md: "A truncation on another node discards stores beyond the cut, unless the file has
+/// grown again."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn stores_never_undo_a_truncation() {
     let s = Shared::new(2);
     for round in 0..10 {
-        s.files[0].write_all_at(&[b'.'; 2 * PAGE], 0).expect("a write");
+        s.files[0]
+            .write_all_at(&[b'.'; 2 * PAGE], 0)
+            .expect("a write");
         let mut map = Mapping::new(&s.files[0], 2 * PAGE, true).expect("mmap succeeds");
         map.store(100, b"stays").expect("a store");
         map.store(PAGE + 100, b"goes").expect("a store");
@@ -451,7 +655,11 @@ fn stores_never_undo_a_truncation() {
         drop(map);
         for path in &s.paths {
             let bytes = fs::read(path).expect("the read succeeds");
-            assert_eq!((bytes.len(), &bytes[100..105]), (PAGE, &b"stays"[..]), "round {round}");
+            assert_eq!(
+                (bytes.len(), &bytes[100..105]),
+                (PAGE, &b"stays"[..]),
+                "round {round}"
+            );
         }
         s.files[1].set_len(2 * PAGE as u64).expect("it can grow");
         for path in &s.paths {
@@ -472,9 +680,16 @@ fn stores_leave_no_hole_for_copiers() {
     let s = Shared::new(0);
     s.files[0].set_len(64 * PAGE as u64).expect("a size");
     let mut map = Mapping::new(&s.files[0], 64 * PAGE, true).expect("mmap succeeds");
-    let blocks = || nix::sys::stat::stat(&s.paths[0]).expect("attributes").st_blocks;
+    let blocks = || {
+        nix::sys::stat::stat(&s.paths[0])
+            .expect("attributes")
+            .st_blocks
+    };
     assert_eq!(blocks(), 0);
     map.store(40 * PAGE, b"data").expect("a store");
     assert!(blocks() > 0);
-    assert_eq!(sys::seek(&s.files[0], 0, libc::SEEK_DATA).expect("data"), 40 * PAGE as u64);
+    assert_eq!(
+        sys::seek(&s.files[0], 0, libc::SEEK_DATA).expect("data"),
+        40 * PAGE as u64
+    );
 }

@@ -18,7 +18,10 @@ impl Drop for Tree {
 
 /// One node is enough, because mounts concern no other.
 fn single() -> RealCluster {
-    RealCluster::up(&Options { nodes: 1, ..Options::default() })
+    RealCluster::up(&Options {
+        nodes: 1,
+        ..Options::default()
+    })
 }
 
 #[test]
@@ -26,33 +29,65 @@ fn single() -> RealCluster {
 fn flags_and_inner_mounts_survive_a_stop() {
     let cluster = single();
     let (dir, _tree) = (cluster.dir(), Tree(cluster.mount(1)));
-    sh(dir, "mkdir n1/memory n1/bound n1/same other; echo outside > other/file; mount --bind -o ro other n1/bound");
     sh(
         dir,
-        "mount -t tmpfs none n1/memory; mkdir n1/memory/deep; mount -t tmpfs none n1/memory/deep; echo kept > n1/memory/deep/file",
+        "mkdir n1/memory n1/bound n1/same other; echo outside > other/file; mount --bind -o ro \
+         other n1/bound",
     );
-    pulsar(&cluster, 1, &["mount", "dev", &cluster.mount(1).join("same").display().to_string()]);
-    let shown = || sh(dir, "findmnt -Rrno TARGET,VFS-OPTIONS --mountpoint \"$PWD/n1\" | sort");
+    sh(
+        dir,
+        "mount -t tmpfs none n1/memory; mkdir n1/memory/deep; mount -t tmpfs none n1/memory/deep; \
+         echo kept > n1/memory/deep/file",
+    );
+    pulsar(
+        &cluster,
+        1,
+        &[
+            "mount",
+            "dev",
+            &cluster.mount(1).join("same").display().to_string(),
+        ],
+    );
+    let shown = || {
+        sh(
+            dir,
+            "findmnt -Rrno TARGET,VFS-OPTIONS --mountpoint \"$PWD/n1\" | sort",
+        )
+    };
     for flags in ["ro,nosuid,noexec,noatime", "rw,suid,nodev,strictatime"] {
         sh(dir, &format!("mount -i -o remount,{flags} n1"));
         let before = shown();
         cluster.stop(&[1]);
         pulsar(&cluster, 1, &["start"]);
         soon("the start", || {
-            cluster.status(1).is_some_and(|status| status["mounts"].as_array().is_some_and(|all| all.len() == 2))
+            cluster.status(1).is_some_and(|status| {
+                status["mounts"]
+                    .as_array()
+                    .is_some_and(|all| all.len() == 2)
+            })
         });
         assert_eq!(shown(), before, "{}", cluster.logs());
-        assert_eq!(sh(dir, "cat n1/bound/file n1/memory/deep/file; test -d n1/same/bound"), "outside\nkept\n");
+        assert_eq!(
+            sh(
+                dir,
+                "cat n1/bound/file n1/memory/deep/file; test -d n1/same/bound"
+            ),
+            "outside\nkept\n"
+        );
     }
 
     sh(dir, "umount n1/same");
     cluster.kill(&[1]);
     pulsar(&cluster, 1, &["start"]);
-    soon("the report", || pulsar(&cluster, 1, &["events"]).contains("n1/bound\" is gone"));
+    soon("the report", || {
+        pulsar(&cluster, 1, &["events"]).contains("n1/bound\" is gone")
+    });
 
     sh(dir, "mount -t tmpfs none n1/memory");
     pulsar(&cluster, 1, &["stop", "--unmount"]);
-    soon("the anchor's end", || !sh(dir, "ls state/n1/data").contains("anchor"));
+    soon("the anchor's end", || {
+        !sh(dir, "ls state/n1/data").contains("anchor")
+    });
 }
 
 #[test]
@@ -61,11 +96,22 @@ fn a_name_may_also_be_a_directory() {
     let cluster = single();
     let (dir, _tree) = (cluster.dir(), Tree(cluster.dir().join("files")));
     sh(dir, "mkdir files; ln -s files dev; echo here > n1/file");
-    // mount(8) passes the path that the name leads to, and `mount -a` does so again when the file system is mounted.
+    // mount(8) passes the path that the name leads to, and `mount -a` does so again when the file
+    // system is mounted.
     let path = dir.join("files").canonicalize().expect("a directory");
-    let mount = format!("'{}' --config state/n1/pulsar.toml mount '{1}' '{1}'", cluster.program().display(), path.display());
+    let mount = format!(
+        "'{}' --config state/n1/pulsar.toml mount '{1}' '{1}'",
+        cluster.program().display(),
+        path.display()
+    );
     assert_eq!(
-        sh(dir, &format!("{mount} >&2; {mount} >&2; findmnt -vno SOURCE --mountpoint files; cat dev/file; umount files")),
+        sh(
+            dir,
+            &format!(
+                "{mount} >&2; {mount} >&2; findmnt -vno SOURCE --mountpoint files; cat dev/file; \
+                 umount files"
+            )
+        ),
         "pulsar:dev\nhere\n"
     );
 }
@@ -83,17 +129,25 @@ fn the_helper_waits_for_a_starting_daemon() {
     std::thread::scope(|scope| {
         scope.spawn(|| pulsar(&cluster, 1, &["start"]));
         soon("the start", || state.join("pulsard.pid").exists());
-        let line = format!("'{}' --config state/n1/pulsar.toml mount dev n1 > said", cluster.program().display());
+        let line = format!(
+            "'{}' --config state/n1/pulsar.toml mount dev n1 > said",
+            cluster.program().display()
+        );
         let mounting = scope.spawn(move || sh(dir, &line));
         soon("the wait", || {
-            mounting.is_finished() || fs::read_to_string(dir.join("said")).is_ok_and(|said| said.contains("waiting"))
+            mounting.is_finished()
+                || fs::read_to_string(dir.join("said")).is_ok_and(|said| said.contains("waiting"))
         });
-        sh(&state, "exec 3>disks.json; mv saved disks.json; cat disks.json >&3");
+        sh(
+            &state,
+            "exec 3>disks.json; mv saved disks.json; cat disks.json >&3",
+        );
     });
     sh(dir, "mountpoint n1");
 }
 
-/// How many access lists the kernel asks for in one second, while an ordinary user walks through the root.
+/// How many access lists the kernel asks for in one second, while an ordinary user walks through
+/// the root.
 fn lists_per_second(cluster: &RealCluster) -> f64 {
     let (program, config) = (cluster.program().display(), cluster.config(1));
     let line = format!(
@@ -102,12 +156,16 @@ fn lists_per_second(cluster: &RealCluster) -> f64 {
          '{program}' --config '{}' top --json -d 1 -n 1; kill $!",
         config.display()
     );
-    let report: serde_json::Value = serde_json::from_str(&sh(&cluster.mount(1), &line)).expect("JSON");
+    let report: serde_json::Value =
+        serde_json::from_str(&sh(&cluster.mount(1), &line)).expect("JSON");
     let rows = report["work"].as_array().expect("rows").iter();
-    rows.filter(|row| row["name"] == "getxattr").map(|row| row["per_s"].as_f64().expect("a rate")).sum()
+    rows.filter(|row| row["name"] == "getxattr")
+        .map(|row| row["per_s"].as_f64().expect("a rate"))
+        .sum()
 }
 
-/// This holds for each way in which a daemon gets a mount. The root also keeps the number 1 and its file handle.
+/// This holds for each way in which a daemon gets a mount. The root also keeps the number 1 and its
+/// file handle.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn the_root_costs_users_no_request() {
@@ -115,18 +173,38 @@ fn the_root_costs_users_no_request() {
     let root = cluster.mount(1);
     let handle = sys::handle(&root).expect("a handle");
     fs::create_dir(root.join("below")).expect("a directory");
-    for steps in [&[][..], &["restart"], &["crash", "start"], &["stop", "start"]] {
+    for steps in [
+        &[][..],
+        &["restart"],
+        &["crash", "start"],
+        &["stop", "start"],
+    ] {
         for step in steps {
-            if *step == "restart" { drop(pulsar(&cluster, 1, &[step])) } else { cluster.verb(step, &[1]) }
+            if *step == "restart" {
+                drop(pulsar(&cluster, 1, &[step]))
+            } else {
+                cluster.verb(step, &[1])
+            }
         }
         let rate = lists_per_second(&cluster);
         assert!(rate < 20.0, "{rate} requests a second after {steps:?}");
-        let opened = sys::open_handle(&fs::File::open(&root).expect("the root"), &handle).expect("the root's handle");
+        let opened = sys::open_handle(&fs::File::open(&root).expect("the root"), &handle)
+            .expect("the root's handle");
         assert_eq!(opened.metadata().expect("attributes").ino(), 1);
-        for (dir, name) in [(root.clone(), "."), (root.clone(), ".."), (root.join("below"), "..")] {
+        for (dir, name) in [
+            (root.clone(), "."),
+            (root.clone(), ".."),
+            (root.join("below"), ".."),
+        ] {
             let mut listing = sys::Directory::open(&dir).expect("a directory");
             let mut entries = std::iter::from_fn(|| listing.next_entry().expect("an entry"));
-            assert_eq!(entries.find(|entry| entry.0 == name.as_bytes()).map(|entry| entry.1), Some(1), "{name} in {dir:?}");
+            assert_eq!(
+                entries
+                    .find(|entry| entry.0 == name.as_bytes())
+                    .map(|entry| entry.1),
+                Some(1),
+                "{name} in {dir:?}"
+            );
         }
     }
 }
@@ -137,11 +215,26 @@ fn the_root_costs_users_no_request() {
 fn the_roots_access_list_stays_coherent() {
     let cluster = RealCluster::up(&Options::default());
     sh(&cluster.mount(1), "chmod 755 .; touch file");
-    let line = "setpriv --reuid 65534 --regid 65534 --clear-groups test -e file && echo yes || echo no";
+    let line =
+        "setpriv --reuid 65534 --regid 65534 --clear-groups test -e file && echo yes || echo no";
     for (bits, answer) in [(5, "yes\n"), (0, "no\n")].repeat(5) {
-        // The tags of the owner, a user, the group, the mask and the others. The mode stays the same.
-        let entries = [(1u16, 7u16, u32::MAX), (2, bits, 65534), (4, 5, u32::MAX), (16, 5, u32::MAX), (32, 5, u32::MAX)];
-        let bytes = entries.map(|(tag, bits, id)| [&tag.to_le_bytes()[..], &bits.to_le_bytes(), &id.to_le_bytes()].concat());
+        // The tags of the owner, a user, the group, the mask and the others. The mode stays the
+        // same.
+        let entries = [
+            (1u16, 7u16, u32::MAX),
+            (2, bits, 65534),
+            (4, 5, u32::MAX),
+            (16, 5, u32::MAX),
+            (32, 5, u32::MAX),
+        ];
+        let bytes = entries.map(|(tag, bits, id)| {
+            [
+                &tag.to_le_bytes()[..],
+                &bits.to_le_bytes(),
+                &id.to_le_bytes(),
+            ]
+            .concat()
+        });
         let list = [2u32.to_le_bytes().to_vec(), bytes.concat()].concat();
         sys::set_xattr(&cluster.mount(2), "system.posix_acl_access", &list).expect("a list");
         assert_eq!(sh(&cluster.mount(1), line), answer);
@@ -166,10 +259,17 @@ fn system_tools_see_a_remote_mount() {
         cluster.program().display()
     );
     fs::write(cluster.dir().join("script"), script).expect("a script");
-    assert_eq!(sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script"), "pulsar:dev\nnoexec\n_netdev\nremote\n");
+    assert_eq!(
+        sh(
+            cluster.dir(),
+            "unshare --mount --propagation slave sh -eux script"
+        ),
+        "pulsar:dev\nnoexec\n_netdev\nremote\n"
+    );
 }
 
-/// A mount in another namespace has the type `fuse.pulsarfs`, for which `mount` would call the helper of the package `fuse`.
+/// A mount in another namespace has the type `fuse.pulsarfs`, for which `mount` would call the
+/// helper of the package `fuse`.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_remount_needs_no_fstab() {
@@ -184,7 +284,13 @@ fn a_remount_needs_no_fstab() {
         cluster.program().display()
     );
     fs::write(cluster.dir().join("script"), script).expect("a script");
-    assert_eq!(sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script"), "fuse.pulsarfs ro\n");
+    assert_eq!(
+        sh(
+            cluster.dir(),
+            "unshare --mount --propagation slave sh -eux script"
+        ),
+        "fuse.pulsarfs ro\n"
+    );
 }
 
 #[test]
@@ -203,7 +309,10 @@ fn scripts_find_a_mount_by_name() {
         cluster.program().display()
     );
     fs::write(cluster.dir().join("script"), script).expect("a script");
-    assert_eq!(sh(cluster.dir(), "unshare --mount sh -eux script"), "_netdev\ngone\n");
+    assert_eq!(
+        sh(cluster.dir(), "unshare --mount sh -eux script"),
+        "_netdev\ngone\n"
+    );
 }
 
 #[test]
@@ -211,9 +320,22 @@ fn scripts_find_a_mount_by_name() {
 fn a_mount_keeps_its_given_source() {
     let cluster = single();
     let dir = cluster.dir();
-    sh(dir, &format!("ln -s '{}' mount.pulsarfs", cluster.program().display()));
-    let helper = |args: &str| sh(dir, &format!("./mount.pulsarfs --config state/n1/pulsar.toml {args}"));
-    let shown = || sh(dir, "ls n1; findmnt -vno SOURCE --mountpoint n1 | tail -n 1");
+    sh(
+        dir,
+        &format!("ln -s '{}' mount.pulsarfs", cluster.program().display()),
+    );
+    let helper = |args: &str| {
+        sh(
+            dir,
+            &format!("./mount.pulsarfs --config state/n1/pulsar.toml {args}"),
+        )
+    };
+    let shown = || {
+        sh(
+            dir,
+            "ls n1; findmnt -vno SOURCE --mountpoint n1 | tail -n 1",
+        )
+    };
     assert_eq!(shown(), "pulsar:dev\n", "after 'dev up'");
     for (source, other) in [("dev", "pulsar:dev"), ("pulsar:dev", "dev")] {
         sh(dir, "umount n1");
@@ -226,7 +348,17 @@ fn a_mount_keeps_its_given_source() {
             cluster.start(&[1]);
             assert_eq!(shown().trim(), source, "after a {end}");
         }
-        pulsar(&cluster, 1, &["quota", "set", &cluster.mount(1).display().to_string(), "--size", "1G"]);
+        pulsar(
+            &cluster,
+            1,
+            &[
+                "quota",
+                "set",
+                &cluster.mount(1).display().to_string(),
+                "--size",
+                "1G",
+            ],
+        );
     }
 }
 
@@ -245,7 +377,8 @@ fn mount_all_stacks_no_bind_mount() {
     }
 }
 
-/// A namespace that receives the new mount by itself is no reason for a warning, nor is a bind that the next daemon replaces.
+/// A namespace that receives the new mount by itself is no reason for a warning, nor is a bind that
+/// the next daemon replaces.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn stop_names_the_containers_that_suffer() {
@@ -273,7 +406,8 @@ fn stop_names_the_containers_that_suffer() {
     );
 }
 
-/// The new mount is read-only until its inner mounts are back. Its copies must not stay so, unless they were before.
+/// The new mount is read-only until its inner mounts are back. Its copies must not stay so, unless
+/// they were before.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn followers_can_write_after_a_start() {

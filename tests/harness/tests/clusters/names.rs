@@ -38,7 +38,12 @@ fn look_at_all(dir: &Path) -> [Option<(u64, i64)>; NAMES.len()] {
 }
 
 /// Node 1 caches all names of one directory for each change. `pause` runs, and node 2 changes them.
-fn changes_are_seen(cluster: &RealCluster, round: &str, pause: impl FnOnce(), resume: impl FnOnce()) {
+fn changes_are_seen(
+    cluster: &RealCluster,
+    round: &str,
+    pause: impl FnOnce(),
+    resume: impl FnOnce(),
+) {
     let dir = |node: usize, change: usize| cluster.mount(node).join(format!("{round}-{change}"));
     for change in 0..CHANGES.len() {
         fs::create_dir(dir(3, change)).expect("a directory");
@@ -46,10 +51,17 @@ fn changes_are_seen(cluster: &RealCluster, round: &str, pause: impl FnOnce(), re
     }
     (0..CHANGES.len()).for_each(|change| _ = [0, 1].map(|_| look_at_all(&dir(1, change))));
     pause();
-    CHANGES.iter().enumerate().for_each(|(change, line)| _ = sh(&dir(2, change), line));
+    CHANGES
+        .iter()
+        .enumerate()
+        .for_each(|(change, line)| _ = sh(&dir(2, change), line));
     resume();
     for (change, line) in CHANGES.iter().enumerate() {
-        assert_eq!(look_at_all(&dir(1, change)), look_at_all(&dir(2, change)), "after '{line}' ({round})");
+        assert_eq!(
+            look_at_all(&dir(1, change)),
+            look_at_all(&dir(2, change)),
+            "after '{line}' ({round})"
+        );
     }
 }
 
@@ -64,10 +76,20 @@ fn cached_names_follow_other_nodes() {
 #[ignore = "needs root and /dev/fuse"]
 fn names_follow_changes_across_faults() {
     let cluster = RealCluster::up(&Options::default());
-    changes_are_seen(&cluster, "restart", || _ = pulsar(&cluster, 1, &["restart"]), || {});
+    changes_are_seen(
+        &cluster,
+        "restart",
+        || _ = pulsar(&cluster, 1, &["restart"]),
+        || {},
+    );
     for (fault, remedy) in [("crash", "start"), ("pause", "resume")] {
         cluster.wait_healthy();
-        changes_are_seen(&cluster, fault, || cluster.verb(fault, &[1]), || cluster.verb(remedy, &[1]));
+        changes_are_seen(
+            &cluster,
+            fault,
+            || cluster.verb(fault, &[1]),
+            || cluster.verb(remedy, &[1]),
+        );
     }
 }
 
@@ -99,8 +121,17 @@ fn changes_leave_paths_and_inner_mounts_alone() {
         stat ../x ../open ../over >/dev/null; chmod 700 $top/n2/cwd $top/n2/over $top/n2/open; rm $top/n2/x
         [ ! -e ../x ]; [ -e ../over/mark ]; readlink /proc/self/cwd /proc/self/fd/7
         mv $top/n2/cwd $top/n2/moved; [ -e $top/n1/open ]; readlink /proc/self/cwd";
-    let (seen, top) = (sh(cluster.dir(), &format!("unshare -m --propagation slave sh -ec '{line}'")), cluster.mount(1));
-    assert_eq!(seen.lines().map(PathBuf::from).collect::<Vec<_>>(), ["cwd", "open", "cwd"].map(|name| top.join(name)));
+    let (seen, top) = (
+        sh(
+            cluster.dir(),
+            &format!("unshare -m --propagation slave sh -ec '{line}'"),
+        ),
+        cluster.mount(1),
+    );
+    assert_eq!(
+        seen.lines().map(PathBuf::from).collect::<Vec<_>>(),
+        ["cwd", "open", "cwd"].map(|name| top.join(name))
+    );
 }
 
 /// The record that the name was missing has expired, but may still be in the mount state.
@@ -132,7 +163,9 @@ fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
     let is_over = &AtomicBool::new(false);
     scope(|scope| {
         let _stop = Stop(is_over);
-        jobs.iter().for_each(|job| _ = scope.spawn(move || (0..).take_while(|_| !is_over.load(SeqCst)).for_each(job)));
+        jobs.iter().for_each(|job| {
+            _ = scope.spawn(move || (0..).take_while(|_| !is_over.load(SeqCst)).for_each(job))
+        });
         main()
     })
 }
@@ -140,10 +173,13 @@ fn beside<T>(jobs: &[&(dyn Fn(u64) + Sync)], main: impl FnOnce() -> T) -> T {
 /// Keeps taking the kernel's lock of a directory.
 fn churn(dir: &Path) {
     let path = dir.join(format!("by-{}", nix::unistd::gettid()));
-    File::create_new(&path).and_then(|_| fs::remove_file(&path)).expect("no program sees ESTALE");
+    File::create_new(&path)
+        .and_then(|_| fs::remove_file(&path))
+        .expect("no program sees ESTALE");
 }
 
-/// The notification about a name needs the directory's lock, and its holder may wait at the name barrier.
+/// The notification about a name needs the directory's lock, and its holder may wait at the name
+/// barrier.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn lock_holders_pass_a_name_barrier() {
@@ -152,15 +188,24 @@ fn lock_holders_pass_a_name_barrier() {
         let [here, there] = [1, 2].map(|node| cluster.mount(node).join(trial.to_string()));
         fs::create_dir(&here).expect("a directory");
         let _in_use = File::create_new(here.join("x")).expect("a file");
-        beside(&[&|_| churn(&here), &|_| churn(&here), &|_| churn(&here), &|_| churn(&here)], || {
-            assert!(look(&here.join("x")).is_some());
-            fs::rename(there.join("x"), there.join("y")).expect("a rename");
-            assert_eq!(look(&here.join("x")), None);
-        });
+        beside(
+            &[
+                &|_| churn(&here),
+                &|_| churn(&here),
+                &|_| churn(&here),
+                &|_| churn(&here),
+            ],
+            || {
+                assert!(look(&here.join("x")).is_some());
+                fs::rename(there.join("x"), there.join("y")).expect("a rename");
+                assert_eq!(look(&here.join("x")), None);
+            },
+        );
     }
 }
 
-/// The kernel cannot forget a file that is in use, and this holder of the lock blocks the notification.
+/// The kernel cannot forget a file that is in use, and this holder of the lock blocks the
+/// notification.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn blocked_barriers_leak_no_old_name() {
@@ -168,10 +213,15 @@ fn blocked_barriers_leak_no_old_name() {
     let [here, there] = [1, 2].map(|node| cluster.mount(node));
     sh(&cluster.mount(3), "touch x y; sync .");
     look_at_all(&here);
-    let (_in_use, dir) = (File::open(here.join("x")).expect("a file"), File::open(&here).expect("the root"));
+    let (_in_use, dir) = (
+        File::open(here.join("x")).expect("a file"),
+        File::open(&here).expect("the root"),
+    );
     fs::rename(there.join("y"), there.join("x")).expect("a rename");
     scope(|scope| {
-        scope.spawn(|| harness::sys::set_xattr_of(&dir, "user.any", b"1").expect("no program sees ESTALE"));
+        scope.spawn(|| {
+            harness::sys::set_xattr_of(&dir, "user.any", b"1").expect("no program sees ESTALE")
+        });
         std::thread::sleep(Duration::from_millis(50));
         fs::set_permissions(here.join("x"), PermissionsExt::from_mode(0o604)).expect("a mode");
     });
@@ -185,7 +235,9 @@ fn lock_holders_wait_for_no_expiry() {
     let cluster = RealCluster::up(&Options::default());
     let wait = |trial: u32| {
         let [here, there] = [1, 2].map(|node| cluster.mount(node).join(trial.to_string()));
-        let _in_use = fs::create_dir(&here).and_then(|()| File::create_new(here.join("x"))).expect("a file");
+        let _in_use = fs::create_dir(&here)
+            .and_then(|()| File::create_new(here.join("x")))
+            .expect("a file");
         fs::remove_file(there.join("x")).expect("a removal");
         let begun = clock();
         harness::sys::set_xattr(&here, "user.any", b"1").expect("an attribute");
@@ -194,7 +246,13 @@ fn lock_holders_wait_for_no_expiry() {
         waited
     };
     // A busy machine can delay single trials.
-    assert!((0..5).map(wait).filter(|waited| *waited > Duration::from_millis(700)).count() < 3);
+    assert!(
+        (0..5)
+            .map(wait)
+            .filter(|waited| *waited > Duration::from_millis(700))
+            .count()
+            < 3
+    );
 }
 
 /// Each of them holds the directory's lock in turn.
@@ -207,7 +265,13 @@ fn hundreds_of_threads_pass_one_barrier() {
     scope(|scope| {
         for thread in 0..600 {
             let (start, path) = (&start, here.join(thread.to_string()));
-            scope.spawn(move || (start.wait(), File::create(path).expect("no program sees ESTALE")).0);
+            scope.spawn(move || {
+                (
+                    start.wait(),
+                    File::create(path).expect("no program sees ESTALE"),
+                )
+                    .0
+            });
         }
         let _in_use = fs::create_dir(here.join("old")).and_then(|()| File::open(here.join("old")));
         let moved = fs::rename(there.join("old"), there.join("new"));
@@ -221,7 +285,15 @@ fn hundreds_of_threads_pass_one_barrier() {
 fn removed_directories_keep_no_names() {
     let cluster = RealCluster::up(&Options::default());
     sh(cluster.dir(), "mkdir second n1/dir; touch n1/dir/file");
-    pulsar(&cluster, 1, &["mount", "dev", cluster.dir().join("second").to_str().expect("a path")]);
+    pulsar(
+        &cluster,
+        1,
+        &[
+            "mount",
+            "dev",
+            cluster.dir().join("second").to_str().expect("a path"),
+        ],
+    );
     let line = "top=$PWD; trap 'cd /; umount $top/second' EXIT; cd n1/dir; [ -e file ]; exec 7<file
         mv $top/second/dir/file $top/second/; rmdir $top/second/dir; [ ! -e file ]";
     sh(cluster.dir(), line);
@@ -236,27 +308,47 @@ fn busy_directories_show_no_old_name() {
     let reached = AtomicU64::new(0);
     let check = |node: usize| {
         let step = reached.load(SeqCst);
-        let is_there = (step..step + 3).map(|step| look(&path(node, step))).filter(Option::is_some).count() > 0;
-        assert!(is_there || reached.load(SeqCst) > step, "node {node} misses step {step}");
-        assert!(step == 0 || look(&path(node, step - 1)).is_none(), "node {node} sees the name before step {step}");
+        let is_there = (step..step + 3)
+            .map(|step| look(&path(node, step)))
+            .filter(Option::is_some)
+            .count()
+            > 0;
+        assert!(
+            is_there || reached.load(SeqCst) > step,
+            "node {node} misses step {step}"
+        );
+        assert!(
+            step == 0 || look(&path(node, step - 1)).is_none(),
+            "node {node} sees the name before step {step}"
+        );
     };
-    beside(&[&|_| check(1), &|_| check(2), &|_| check(3), &|_| churn(&cluster.mount(1))], || {
-        let begun = clock();
-        for step in (1..).take_while(|_| clock().saturating_sub(begun) < Duration::from_secs(5)) {
-            let node = 1 + step as usize / 7 % 2;
-            fs::rename(path(node, step - 1), path(node, step)).expect("a rename");
-            reached.store(step, SeqCst);
-        }
-    });
+    beside(
+        &[&|_| check(1), &|_| check(2), &|_| check(3), &|_| {
+            churn(&cluster.mount(1))
+        }],
+        || {
+            let begun = clock();
+            for step in (1..).take_while(|_| clock().saturating_sub(begun) < Duration::from_secs(5))
+            {
+                let node = 1 + step as usize / 7 % 2;
+                fs::rename(path(node, step - 1), path(node, step)).expect("a rename");
+                reached.store(step, SeqCst);
+            }
+        },
+    );
 }
 
-/// A rename passes the name barriers, and then waits for the kernel's lock for renames between directories.
+/// A rename passes the name barriers, and then waits for the kernel's lock for renames between
+/// directories.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_waiting_rename_wins_no_claim() {
     let cluster = RealCluster::up(&Options::default());
     let [here, there] = [1, 2].map(|node| cluster.mount(node));
-    sh(&there, "mkdir jobs taken from to; touch jobs/x from/slow; sync . jobs from");
+    sh(
+        &there,
+        "mkdir jobs taken from to; touch jobs/x from/slow; sync . jobs from",
+    );
     sh(cluster.dir(), "ls n1/from n1/to; echo token >n3/from/slow");
     look(&here.join("jobs/x"));
     let pause = || std::thread::sleep(Duration::from_millis(30));
@@ -282,8 +374,12 @@ fn saving_by_rename_never_fails() {
     let save = |node: usize| {
         let dir = cluster.mount(node);
         let own = dir.join(format!("new-{node}"));
-        fs::write(&own, "text").and_then(|()| fs::rename(&own, dir.join("saved"))).expect("a save");
+        fs::write(&own, "text")
+            .and_then(|()| fs::rename(&own, dir.join("saved")))
+            .expect("a save");
         fs::read_dir(&dir).expect("a listing").for_each(drop);
     };
-    beside(&[&|_| save(2), &|_| save(3)], || (0..300).for_each(|_| save(1)));
+    beside(&[&|_| save(2), &|_| save(3)], || {
+        (0..300).for_each(|_| save(1))
+    });
 }

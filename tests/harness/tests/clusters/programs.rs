@@ -1,6 +1,7 @@
-//! Real programs on real clusters. Each script in `tests/programs` gets the mounts of three nodes, and returns 0 if
-//! everything worked. A script names the programs that it needs. If one is not installed, the test skips itself.
-//! With PULSAR_TEST_ALL set, it fails. The tests need root and /dev/fuse. `ci` runs them.
+//! Real programs on real clusters. Each script in `tests/programs` gets the mounts of three nodes,
+//! and returns 0 if everything worked. A script names the programs that it needs. If one is not
+//! installed, the test skips itself. With PULSAR_TEST_ALL set, it fails. The tests need root and
+//! /dev/fuse. `ci` runs them.
 
 use harness::cluster::{Options, RealCluster, clock, run};
 use harness::sys::is_installed;
@@ -12,22 +13,47 @@ const LONG: Duration = Duration::from_secs(300);
 
 #[track_caller]
 fn script(name: &str, env: &[(&str, &str)]) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../programs").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../programs")
+        .join(name);
     let text = std::fs::read_to_string(&path).expect("the script is there");
-    let needs = text.lines().find_map(|l| l.strip_prefix("# needs: ")).expect("a script names what it needs");
-    let lacking: Vec<&str> = needs.split_whitespace().filter(|program| !is_installed(program)).collect();
+    let needs = text
+        .lines()
+        .find_map(|l| l.strip_prefix("# needs: "))
+        .expect("a script names what it needs");
+    let lacking: Vec<&str> = needs
+        .split_whitespace()
+        .filter(|program| !is_installed(program))
+        .collect();
     if !lacking.is_empty() {
         let what = format!("{name} needs {}", lacking.join(", "));
         assert!(std::env::var_os("PULSAR_TEST_ALL").is_none(), "{what}");
         return harness::skip(&what);
     }
-    let cluster = RealCluster::up(&Options { netns: text.contains("\n# with a network\n"), ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        netns: text.contains("\n# with a network\n"),
+        ..Options::default()
+    });
     let begun = clock();
     let mut command = Command::new(&path);
-    command.args(cluster.mounts()).env("PULSAR", cluster.program()).envs(env.iter().copied());
+    command
+        .args(cluster.mounts())
+        .env("PULSAR", cluster.program())
+        .envs(env.iter().copied());
     let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
-    println!("{name}: {:?}\n{}", clock().saturating_sub(begun), output.text);
-    assert_eq!(output.code, 0, "{}{}\n{}", output.text, output.errors, cluster.logs());
+    println!(
+        "{name}: {:?}\n{}",
+        clock().saturating_sub(begun),
+        output.text
+    );
+    assert_eq!(
+        output.code,
+        0,
+        "{}{}\n{}",
+        output.text,
+        output.errors,
+        cluster.logs()
+    );
     cluster.fsck(1);
 }
 
@@ -38,15 +64,31 @@ fn the_benchmark_measures_three_nodes() {
     let mounts = cluster.mounts();
     let plot = cluster.dir().join("plot.svg");
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
-    command.args(["--runs", "1", "--seconds", "0.05", "--mib", "8", "--pause", "1", "--plot"]).arg(&plot);
-    command.args(["--coherent", "n1", "--meters"]).arg(format!("n1={}", cluster.dir().display()));
+    command
+        .args([
+            "--runs",
+            "1",
+            "--seconds",
+            "0.05",
+            "--mib",
+            "8",
+            "--pause",
+            "1",
+            "--plot",
+        ])
+        .arg(&plot);
+    command
+        .args(["--coherent", "n1", "--meters"])
+        .arg(format!("n1={}", cluster.dir().display()));
     let [one, two, three] = [0, 1, 2].map(|node| mounts[node].display());
     command.args([format!("n1={one},{two},{three}"), format!("n2={two}")]);
     let output = run(command, LONG).unwrap_or_else(|e| panic!("{e}\n{}", cluster.logs()));
     assert_eq!(output.code, 0, "{}{}", output.text, output.errors);
-    for row in
-        ["| another node's files: stat | per s |", "| spool: its median listing | ms |", "| pages: disk reads for each call |"]
-    {
+    for row in [
+        "| another node's files: stat | per s |",
+        "| spool: its median listing | ms |",
+        "| pages: disk reads for each call |",
+    ] {
         assert!(output.text.contains(row), "{}", output.text);
     }
     assert!(std::fs::read_to_string(plot).unwrap().ends_with("</svg>\n"));

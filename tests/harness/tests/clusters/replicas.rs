@@ -1,4 +1,5 @@
-//! The role of a replica, and the state of a replication. The tests need root and /dev/fuse. `ci` runs them.
+//! The role of a replica, and the state of a replication. The tests need root and /dev/fuse. `ci`
+//! runs them.
 
 use harness::cluster::{Options, RealCluster, run, sh};
 use std::path::Path;
@@ -68,7 +69,8 @@ pulsar replicate run copy; pulsar replicate remove copy "$back"; pulsar replicat
 echo 6 >n1/file; pulsar replicate run dev; grep 6 copy/file; pulsar replicate status
 "#;
 
-/// The copy stands for one directory of the source, and then the whole source for one directory of the copy.
+/// The copy stands for one directory of the source, and then the whole source for one directory of
+/// the copy.
 const PARTS: &str = r#"
 mkdir n1/part; echo 1 >n1/part/file; echo other >n1/other
 pulsar replicate add dev "$there" --dir /part --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev
@@ -94,7 +96,8 @@ echo order >copy/new; pulsar replicate promote copy
 grep -x 1 copy/file; grep order copy/.snapshots/before-restore-*/new
 "#;
 
-/// The first stream of a run finds a file missing. The status counts while the run asks for the list.
+/// The first stream of a run finds a file missing. The status counts while the run asks for the
+/// list.
 const BETWEEN_STREAMS: &str = r#"
 sed -i "2i case \"\$*\" in *--lacks*) '$program' --config '$PULSAR_CONFIG' replicate status >'$PWD/between';; esac" ssh
 echo 1 >n1/file; pulsar replicate add dev "b:$PWD/plain" --every 1h --ssh "$PWD/ssh"; pulsar replicate run dev
@@ -147,9 +150,15 @@ refused Read-only touch small/new
 "#;
 
 fn script(nodes: usize, script: &str) {
-    let cluster = RealCluster::up(&Options { nodes, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes,
+        ..Options::default()
+    });
     let (program, config) = (cluster.program().display(), cluster.config(1));
-    let script = format!("program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}", config.display());
+    let script = format!(
+        "program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}",
+        config.display()
+    );
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
     sh(cluster.dir(), "sh -eux script");
     cluster.fsck(1);
@@ -218,11 +227,25 @@ fn a_refused_restore_promotes_no_replica() {
 #[test]
 #[ignore = "long: needs sshd"]
 fn a_cut_off_site_overwrites_nothing() {
-    let sites = [(); 2].map(|()| RealCluster::up(&Options { nodes: 1, ..Options::default() }));
-    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../programs/sites.sh"));
-    command.args(sites.iter().map(RealCluster::dir)).env("PULSAR", sites[0].program());
+    let sites = [(); 2].map(|()| {
+        RealCluster::up(&Options {
+            nodes: 1,
+            ..Options::default()
+        })
+    });
+    let mut command =
+        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../programs/sites.sh"));
+    command
+        .args(sites.iter().map(RealCluster::dir))
+        .env("PULSAR", sites[0].program());
     let output = run(command, Duration::from_secs(300)).expect("the drill ends");
     println!("{}", output.text);
-    assert_eq!(output.code, 0, "{}\n{}", output.errors, sites.each_ref().map(RealCluster::logs).concat());
+    assert_eq!(
+        output.code,
+        0,
+        "{}\n{}",
+        output.errors,
+        sites.each_ref().map(RealCluster::logs).concat()
+    );
     sites.iter().for_each(|site| site.fsck(1));
 }

@@ -1,8 +1,10 @@
-//! Holds, schedules and dates of expiry, as an administrator sees them. The tests need root and /dev/fuse. `ci` runs them.
+//! Holds, schedules and dates of expiry, as an administrator sees them. The tests need root and
+//! /dev/fuse. `ci` runs them.
 
 use harness::cluster::{Options, RealCluster, sh};
 
-/// `next_hour` moves the beginning of the schedule's hours to this second, so that the schedule takes another snapshot.
+/// `next_hour` moves the beginning of the schedule's hours to this second, so that the schedule
+/// takes another snapshot.
 const PREAMBLE: &str = r#"
 one() { "$program" --config state/n1/pulsar.toml "$@"; }
 two() { "$program" --config state/n2/pulsar.toml "$@"; }
@@ -64,8 +66,14 @@ cmp old/large n1/large; list | grep "$mounted.*mount on n2"
 "#;
 
 fn run(script: &str) {
-    let cluster = RealCluster::up(&Options { nodes: 2, ..Options::default() });
-    let script = format!("program='{}'{PREAMBLE}{script}", cluster.program().display());
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        ..Options::default()
+    });
+    let script = format!(
+        "program='{}'{PREAMBLE}{script}",
+        cluster.program().display()
+    );
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
     sh(cluster.dir(), "sh -eux script");
 }

@@ -71,7 +71,8 @@ for to in x y z; do pulsar replicate add dev "$PWD/$to"; done
 until [ "$(pulsar replicate status | grep -c 'current as of')" = 4 ]; do pulsar replicate status; sleep 0.2; done
 "#;
 
-/// A full source pauses only before its first snapshot. Later, its runs free the files that programs remove.
+/// A full source pauses only before its first snapshot. Later, its runs free the files that
+/// programs remove.
 const FULL_SOURCE: &str = r#"
 pulsar mkfs source --size 64M; pulsar mount source copy; trap 'umount -l copy' EXIT
 head -c 8M /dev/urandom >copy/old; refused 'No space' sh -c 'cat /dev/zero >copy/runaway'
@@ -97,7 +98,8 @@ rm copy/filler; pulsar receive copy/tree <stream
 test "$(getfattr -d copy/tree/d/* | grep -c user.own)" = 50
 "#;
 
-/// The target refuses one file, and the next files fill it. Only a stream of changes has its files in order.
+/// The target refuses one file, and the next files fill it. Only a stream of changes has its files
+/// in order.
 const GAP_THEN_BREAK: &str = r#"
 mount -t tmpfs -o size=3M none copy; trap 'umount -l copy' EXIT
 pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy
@@ -119,7 +121,8 @@ pulsar snapshot create dev b; pulsar send dev@b --from a | pulsar receive copy
 test "$(ls -A copy/q)" = new
 "#;
 
-/// Programs write in a copy without a role, after a restore. The source then tries to continue its stream.
+/// Programs write in a copy without a role, after a restore. The source then tries to continue its
+/// stream.
 const RESTORED_COPY: &str = r#"
 pulsar mkfs copy; pulsar mount copy copy; trap 'umount -l copy' EXIT
 echo old >n1/f; pulsar snapshot create dev a; pulsar send dev@a | pulsar receive copy
@@ -156,7 +159,10 @@ grep text copy/f
 fn run(script: &str) {
     let cluster = RealCluster::up(&Options::default());
     let (program, config) = (cluster.program().display(), cluster.config(1));
-    let script = format!("program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}", config.display());
+    let script = format!(
+        "program='{program}'; export PULSAR_CONFIG='{}'{PREAMBLE}{script}",
+        config.display()
+    );
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
     sh(cluster.dir(), "sh -eux script");
     cluster.fsck(1);
@@ -189,8 +195,11 @@ fn a_copy_is_adopted_and_mended() {
 #[test]
 #[ignore = "long: needs sshd, and kills many runs"]
 fn no_kill_leaves_half_a_copy() {
-    let mut command = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clusters/long_streams.sh"));
-    command.arg(harness::cluster::pulsar()).arg(harness::size("PULSAR_KILLS", 15).to_string());
+    let mut command =
+        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clusters/long_streams.sh"));
+    command
+        .arg(harness::cluster::pulsar())
+        .arg(harness::size("PULSAR_KILLS", 15).to_string());
     let output = harness::cluster::run(command, Duration::from_secs(1200)).expect("the drill ends");
     println!("{}", output.text);
     assert_eq!(output.code, 0, "{}", output.errors);

@@ -12,11 +12,15 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// Creates a tree of thousands of files of all sizes and kinds outside the cluster. It has the C headers of this machine, and
-/// some files that are empty or longer than any of those.
+/// Creates a tree of thousands of files of all sizes and kinds outside the cluster. It has the C
+/// headers of this machine, and some files that are empty or longer than any of those.
 fn make_tree(root: &Path) {
     // All of /usr/include has any size, depending on the machine.
-    sh(root, "mkdir include; cp -r /usr/include/linux /usr/include/asm-generic /usr/include/*-linux-gnu* include");
+    sh(
+        root,
+        "mkdir include; cp -r /usr/include/linux /usr/include/asm-generic \
+         /usr/include/*-linux-gnu* include",
+    );
     for file in 0..24u32 {
         let len = [0, 1, 4096, 5000, 300_000, 2_000_000][(file % 6) as usize];
         let dir = root.join(format!("include/d{}/sub", file % 3));
@@ -24,20 +28,31 @@ fn make_tree(root: &Path) {
         fs::write(dir.join(format!("f{file}")), pattern(file, 0, len)).expect("a file");
         std::os::unix::fs::symlink("../sub", dir.join(format!("link{file}"))).expect("a link");
     }
-    let files: usize = sh(root, "find . -type f | wc -l").trim().parse().expect("a number");
-    assert!(files > 1000, "/usr/include has only {files} files: is libc6-dev there?");
+    let files: usize = sh(root, "find . -type f | wc -l")
+        .trim()
+        .parse()
+        .expect("a number");
+    assert!(
+        files > 1000,
+        "/usr/include has only {files} files: is libc6-dev there?"
+    );
 }
 
-/// Creates a crate with a dependency. It uses the versions that this workspace is built with, so they are already on this
-/// machine.
+/// Creates a crate with a dependency. It uses the versions that this workspace is built with, so
+/// they are already on this machine.
 fn make_crate(dir: &Path) {
-    let manifest =
-        "[package]\nname = 'app'\nversion = '0.1.0'\nedition = '2024'\n[workspace]\n[dependencies]\nserde_json = '1'\n";
-    let program = "fn main() { let v: serde_json::Value = serde_json::from_str(\"[1, 2]\").unwrap(); println!(\"{}\", v[1]); }";
+    let manifest = "[package]\nname = 'app'\nversion = '0.1.0'\nedition = \
+                    '2024'\n[workspace]\n[dependencies]\nserde_json = '1'\n";
+    let program = "fn main() { let v: serde_json::Value = serde_json::from_str(\"[1, \
+                   2]\").unwrap(); println!(\"{}\", v[1]); }";
     fs::create_dir_all(dir.join("src")).expect("a directory");
     fs::write(dir.join("Cargo.toml"), manifest).expect("a file");
     fs::write(dir.join("src/main.rs"), program).expect("a file");
-    fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../Cargo.lock"), dir.join("Cargo.lock")).expect("a file");
+    fs::copy(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../Cargo.lock"),
+        dir.join("Cargo.lock"),
+    )
+    .expect("a file");
 }
 
 #[test]
@@ -55,11 +70,28 @@ fn all_nodes_see_the_same_trees() {
     together(vec![(n2.clone(), differ.clone()), (n3.clone(), differ)]);
 
     // Clone a repository on one node, check it on another, and commit to it on the third.
-    sh(scratch.path(), "mkdir origin; cd origin; git init -q -b main; mv ../include .; git add -A; git commit -q -m one");
-    sh(&n1, &format!("git clone -q --no-hardlinks {source}/origin clone"));
-    sh(&n2, "cd clone; git fsck --full --strict; test -z \"$(git status --porcelain)\"");
-    sh(&n3, "cd clone; echo more >>include/d1/sub/f1; git rm -q include/d2/sub/f2; git commit -q -a -m two");
-    assert_eq!(sh(&n1, "cd clone; git log --format=%s; git status --porcelain").trim(), "two\none");
+    sh(
+        scratch.path(),
+        "mkdir origin; cd origin; git init -q -b main; mv ../include .; git add -A; git commit -q \
+         -m one",
+    );
+    sh(
+        &n1,
+        &format!("git clone -q --no-hardlinks {source}/origin clone"),
+    );
+    sh(
+        &n2,
+        "cd clone; git fsck --full --strict; test -z \"$(git status --porcelain)\"",
+    );
+    sh(
+        &n3,
+        "cd clone; echo more >>include/d1/sub/f1; git rm -q include/d2/sub/f2; git commit -q -a \
+         -m two",
+    );
+    assert_eq!(
+        sh(&n1, "cd clone; git log --format=%s; git status --porcelain").trim(),
+        "two\none"
+    );
 
     cluster.fsck(1);
     cluster.stop(&[1, 2, 3]);
@@ -73,7 +105,8 @@ fn one_node_builds_while_another_searches() {
     make_crate(&cluster.mount(1).join("app"));
     let searching = cluster.mount(3);
     let searcher = Load::start(move |_| {
-        // `find` and `grep` report an error if a file disappears between listing and opening. Any other error is ours.
+        // `find` and `grep` report an error if a file disappears between listing and opening. Any
+        // other error is ours.
         sh(
             &searching,
             "{ find app -type f >/dev/null || true; grep -r serde app >/dev/null || true; } 2>../search.err
@@ -84,7 +117,10 @@ fn one_node_builds_while_another_searches() {
     let (searches, _) = searcher.finish("searching");
     assert!(searches > 1, "the search did not overlap the build");
     assert_eq!(sh(&cluster.mount(1), "app/target/debug/app").trim(), "2");
-    sh(&cluster.mount(3), "cd app; test -z \"$(cargo build --offline 2>&1 | grep Compiling)\"");
+    sh(
+        &cluster.mount(3),
+        "cd app; test -z \"$(cargo build --offline 2>&1 | grep Compiling)\"",
+    );
     cluster.fsck(1);
 }
 
@@ -93,15 +129,23 @@ fn one_node_builds_while_another_searches() {
 fn sqlite_works_on_each_node_in_turn() {
     let cluster = RealCluster::up(&Options::default());
     let turns = 12;
-    sh(&cluster.mount(1), "sqlite3 base.db 'create table t(n integer primary key, what text)' 'create index i on t(what)'");
+    sh(
+        &cluster.mount(1),
+        "sqlite3 base.db 'create table t(n integer primary key, what text)' 'create index i on \
+         t(what)'",
+    );
     for turn in 0..turns {
         let dir = cluster.mount(1 + turn % 3);
         let insert = format!(
-            "with recursive c(n) as (select 1 union all select n+1 from c where n<500) insert into t(what) select '{turn}-'||n from c"
+            "with recursive c(n) as (select 1 union all select n+1 from c where n<500) insert \
+             into t(what) select '{turn}-'||n from c"
         );
         sh(&dir, &format!("sqlite3 base.db \"{insert}\""));
         let next = cluster.mount(1 + (turn + 1) % 3);
-        let read = sh(&next, "sqlite3 base.db 'pragma integrity_check' 'select count(*) from t'");
+        let read = sh(
+            &next,
+            "sqlite3 base.db 'pragma integrity_check' 'select count(*) from t'",
+        );
         assert_eq!(read.trim(), format!("ok\n{}", (turn + 1) * 500));
     }
 }
@@ -117,24 +161,38 @@ fn appends_from_two_nodes_all_arrive() {
         .map(|node| {
             let path = cluster.mount(node).join("log");
             std::thread::spawn(move || {
-                let mut file = OpenOptions::new().append(true).open(path).expect("the file can be opened");
+                let mut file = OpenOptions::new()
+                    .append(true)
+                    .open(path)
+                    .expect("the file can be opened");
                 let (mut n, end) = (0u64, clock() + Duration::from_secs(SECONDS));
                 while clock() < end {
                     let record = format!("<{node}:{n}:{}>\n", "x".repeat((n % 300) as usize));
-                    file.write_all(record.as_bytes()).expect("a record can be appended");
+                    file.write_all(record.as_bytes())
+                        .expect("a record can be appended");
                     n += 1;
                 }
                 n
             })
         })
         .collect();
-    let counts: Vec<u64> = writers.into_iter().map(|w| w.join().expect("the appending thread succeeds")).collect();
+    let counts: Vec<u64> = writers
+        .into_iter()
+        .map(|w| w.join().expect("the appending thread succeeds"))
+        .collect();
     let text = sh(&cluster.mount(2), "cat log");
     let mut next = BTreeMap::from([(1u64, 0u64), (3, 0)]);
     for line in text.lines() {
-        let fields: Vec<&str> =
-            line.strip_prefix('<').and_then(|l| l.strip_suffix('>')).expect("a whole record").split(':').collect();
-        let (node, n): (u64, u64) = (fields[0].parse().expect("a number"), fields[1].parse().expect("a number"));
+        let fields: Vec<&str> = line
+            .strip_prefix('<')
+            .and_then(|l| l.strip_suffix('>'))
+            .expect("a whole record")
+            .split(':')
+            .collect();
+        let (node, n): (u64, u64) = (
+            fields[0].parse().expect("a number"),
+            fields[1].parse().expect("a number"),
+        );
         assert_eq!(fields[2].len() as u64, n % 300, "torn: {line}");
         let expected = next.get_mut(&node).expect("a writer");
         assert_eq!(n, *expected, "record lost, duplicated or out of order");
@@ -142,50 +200,71 @@ fn appends_from_two_nodes_all_arrive() {
     }
     assert_eq!(next.into_values().collect::<Vec<_>>(), counts);
     eprintln!("{counts:?} records");
-    assert!(counts.iter().all(|c| *c > 50), "appending starves: {counts:?}");
+    assert!(
+        counts.iter().all(|c| *c > 50),
+        "appending starves: {counts:?}"
+    );
 }
 
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_full_file_system_recovers() {
-    let cluster = RealCluster::up(&Options { disk_size: "256M", ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        disk_size: "256M",
+        ..Options::default()
+    });
     sh(&cluster.mount(3), "mkdir keep; echo safe >keep/file");
     let old = pattern(9, 0, 4 << 20);
     write_synced(&cluster.mount(3).join("keep/old"), &old);
     let dir = cluster.mount(1);
-    let written = within(Duration::from_secs(240), "filling the file system", move || {
-        let mut written = 0u64;
-        let chunk = pattern(1, 0, 1 << 20);
-        for i in 0.. {
-            let result = (|| {
-                let mut file = File::create(dir.join(format!("fill{i}")))?;
-                for _ in 0..8 {
-                    file.write_all(&chunk)?;
-                    written += chunk.len() as u64;
+    let written = within(
+        Duration::from_secs(240),
+        "filling the file system",
+        move || {
+            let mut written = 0u64;
+            let chunk = pattern(1, 0, 1 << 20);
+            for i in 0.. {
+                let result = (|| {
+                    let mut file = File::create(dir.join(format!("fill{i}")))?;
+                    for _ in 0..8 {
+                        file.write_all(&chunk)?;
+                        written += chunk.len() as u64;
+                    }
+                    file.sync_all()
+                })();
+                if let Err(error) = result {
+                    assert_eq!(error.raw_os_error(), Some(errno::ENOSPC), "{error}");
+                    break;
                 }
-                file.sync_all()
-            })();
-            if let Err(error) = result {
-                assert_eq!(error.raw_os_error(), Some(errno::ENOSPC), "{error}");
-                break;
             }
-        }
-        written
-    });
+            written
+        },
+    );
     assert!(written > 100 << 20, "full after {written} bytes");
     assert_eq!(sh(&cluster.mount(2), "cat keep/file").trim(), "safe");
-    // While the file system is full, any node can overwrite existing data, and any other node can read it.
+    // While the file system is full, any node can overwrite existing data, and any other node can
+    // read it.
     let new = pattern(10, 0, 4 << 20);
     let path = cluster.mount(2).join("keep/old");
     let overwritten = new.clone();
     within(LONG, "overwriting while full", move || {
-        let mut file = OpenOptions::new().write(true).open(path).expect("open succeeds");
-        file.write_all(&overwritten).expect("an overwrite needs no new space");
+        let mut file = OpenOptions::new()
+            .write(true)
+            .open(path)
+            .expect("open succeeds");
+        file.write_all(&overwritten)
+            .expect("an overwrite needs no new space");
         file.sync_all().expect("the sync succeeds");
     });
-    assert_eq!(hash(&fs::read(cluster.mount(3).join("keep/old")).expect("the read succeeds")), hash(&new));
+    assert_eq!(
+        hash(&fs::read(cluster.mount(3).join("keep/old")).expect("the read succeeds")),
+        hash(&new)
+    );
     // Removing files needs no space.
-    sh(&cluster.mount(3), "rm keep/file; test ! -e keep/file; mv keep/old keep/moved");
+    sh(
+        &cluster.mount(3),
+        "rm keep/file; test ! -e keep/file; mv keep/old keep/moved",
+    );
     sh(&cluster.mount(2), "test ! -e keep/file; rm fill*");
     // The space of removed files is available again within seconds.
     let dir = cluster.mount(3);
@@ -193,7 +272,8 @@ fn a_full_file_system_recovers() {
         let end = clock() + Duration::from_secs(60);
         let chunk = pattern(2, 0, 64 << 20);
         loop {
-            let result = File::create(dir.join("again")).and_then(|mut f| f.write_all(&chunk).and_then(|()| f.sync_all()));
+            let result = File::create(dir.join("again"))
+                .and_then(|mut f| f.write_all(&chunk).and_then(|()| f.sync_all()));
             match result {
                 Ok(()) => break,
                 Err(error) if error.raw_os_error() == Some(errno::ENOSPC) && clock() < end => {
@@ -202,9 +282,15 @@ fn a_full_file_system_recovers() {
                 Err(error) => panic!("the space did not come back: {error}"),
             }
         }
-        assert_eq!(hash(&fs::read(dir.join("again")).expect("the file is there")), hash(&chunk));
+        assert_eq!(
+            hash(&fs::read(dir.join("again")).expect("the file is there")),
+            hash(&chunk)
+        );
     });
-    assert_eq!(hash(&fs::read(cluster.mount(1).join("keep/moved")).expect("the read succeeds")), hash(&new));
+    assert_eq!(
+        hash(&fs::read(cluster.mount(1).join("keep/moved")).expect("the read succeeds")),
+        hash(&new)
+    );
     cluster.fsck(1);
 }
 
@@ -215,20 +301,30 @@ fn synced_mappings_are_coherent() {
     const PAGES: usize = 24;
     let cluster = RealCluster::up(&Options::default());
     write_synced(&cluster.mount(1).join("shared"), &vec![0; PAGES * PAGE]);
-    let files: Vec<File> =
-        cluster.mounts().iter().map(|m| harness::sys::open(&m.join("shared"), true, 0).expect("open succeeds")).collect();
-    let mut maps: Vec<Mapping> = files.iter().map(|f| Mapping::new(f, PAGES * PAGE, true).expect("mmap succeeds")).collect();
-    // Each node in turn stores into its own pages. After `msync`, the other nodes must see the data in a read, in a new
-    // mapping, and in their old mapping after they have queried the file's attributes.
+    let files: Vec<File> = cluster
+        .mounts()
+        .iter()
+        .map(|m| harness::sys::open(&m.join("shared"), true, 0).expect("open succeeds"))
+        .collect();
+    let mut maps: Vec<Mapping> = files
+        .iter()
+        .map(|f| Mapping::new(f, PAGES * PAGE, true).expect("mmap succeeds"))
+        .collect();
+    // Each node in turn stores into its own pages. After `msync`, the other nodes must see the data
+    // in a read, in a new mapping, and in their old mapping after they have queried the file's
+    // attributes.
     for round in 0..40u32 {
         let writer = round as usize % 3;
         let page = (round as usize * 7) % PAGES / 3 * 3 + writer;
         let bytes = pattern(round + 1, 0, 300);
-        maps[writer].store(page * PAGE + 50, &bytes).expect("a store");
+        maps[writer]
+            .store(page * PAGE + 50, &bytes)
+            .expect("a store");
         maps[writer].sync().expect("msync");
         for (node, file) in files.iter().enumerate() {
             let mut read = vec![0; 300];
-            file.read_exact_at(&mut read, (page * PAGE + 50) as u64).expect("a read");
+            file.read_exact_at(&mut read, (page * PAGE + 50) as u64)
+                .expect("a read");
             assert_eq!(
                 hash(&read),
                 hash(&bytes),
@@ -236,19 +332,31 @@ fn synced_mappings_are_coherent() {
                 node + 1,
                 writer + 1
             );
-            let new = Mapping::new(file, PAGES * PAGE, false).and_then(|m| m.load(page * PAGE + 50, 300)).expect("a load");
-            assert_eq!(hash(&new), hash(&bytes), "round {round}: a new mapping on n{} shows old bytes", node + 1);
+            let new = Mapping::new(file, PAGES * PAGE, false)
+                .and_then(|m| m.load(page * PAGE + 50, 300))
+                .expect("a load");
+            assert_eq!(
+                hash(&new),
+                hash(&bytes),
+                "round {round}: a new mapping on n{} shows old bytes",
+                node + 1
+            );
             file.metadata().expect("attributes");
             let old = maps[node].load(page * PAGE + 50, 300).expect("a load");
-            assert_eq!(hash(&old), hash(&bytes), "round {round}: the old mapping on n{} shows old bytes", node + 1);
+            assert_eq!(
+                hash(&old),
+                hash(&bytes),
+                "round {round}: the old mapping on n{} shows old bytes",
+                node + 1
+            );
         }
     }
     // A mapping also shows a `write()` of another node.
     files[2].write_all_at(b"written on n3", 5).expect("a write");
     files[0].metadata().expect("attributes");
     assert_eq!(maps[0].load(5, 13).expect("a load"), b"written on n3");
-    // All nodes store into their own pages at the same time, and sync at the end. Nothing may be lost, whatever the order of
-    // write-back.
+    // All nodes store into their own pages at the same time, and sync at the end. Nothing may be
+    // lost, whatever the order of write-back.
     let writers: Vec<_> = maps
         .into_iter()
         .enumerate()
@@ -256,7 +364,8 @@ fn synced_mappings_are_coherent() {
             std::thread::spawn(move || {
                 for round in 0..200u32 {
                     let page = round as usize % (PAGES / 3) * 3 + node;
-                    map.store(page * PAGE, &pattern(1000 + round, 0, PAGE)).expect("a store");
+                    map.store(page * PAGE, &pattern(1000 + round, 0, PAGE))
+                        .expect("a store");
                     if round % 17 == 0 {
                         map.sync().expect("msync");
                     }
@@ -266,14 +375,22 @@ fn synced_mappings_are_coherent() {
         })
         .collect();
     for writer in writers {
-        within(LONG, "storing into mappings", move || writer.join()).expect("the storing thread succeeds");
+        within(LONG, "storing into mappings", move || writer.join())
+            .expect("the storing thread succeeds");
     }
-    let right: Vec<u8> = (0..PAGES).flat_map(|page| pattern(1000 + 192 + (page / 3) as u32, 0, PAGE)).collect();
+    let right: Vec<u8> = (0..PAGES)
+        .flat_map(|page| pattern(1000 + 192 + (page / 3) as u32, 0, PAGE))
+        .collect();
     for (node, mount) in cluster.mounts().iter().enumerate() {
         let read = fs::read(mount.join("shared")).expect("the read succeeds");
         for page in 0..PAGES {
             let range = page * PAGE..(page + 1) * PAGE;
-            assert_eq!(hash(&read[range.clone()]), hash(&right[range]), "page {page} as n{} reads it", node + 1);
+            assert_eq!(
+                hash(&read[range.clone()]),
+                hash(&right[range]),
+                "page {page} as n{} reads it",
+                node + 1
+            );
         }
     }
 }

@@ -6,15 +6,36 @@ use harness::cluster::{Options, RealCluster, sh};
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn an_absent_mirror_stops_no_growth() {
-    let cluster = RealCluster::up(&Options { nodes: 5, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 5,
+        ..Options::default()
+    });
     sh(&cluster.mount(1), "mkdir dir; sync dir");
     let status = cluster.status(1).expect("a status");
     let number = |copy: &serde_json::Value| copy["node"].as_str()?[1..].parse().ok();
-    let nodes = |mirror: &serde_json::Value| mirror["copies"].as_array().map(|copies| copies.iter().filter_map(number).collect());
-    let all: Vec<Vec<usize>> = status["mirrors"].as_array().expect("mirrors").iter().filter_map(nodes).collect();
-    cluster
-        .kill(all.iter().find(|nodes| nodes.iter().all(|node| !all[0].contains(node) && *node != 1)).expect("a distant mirror"));
-    cluster.wait_status(1, "a mirror is out of reach", SOON, |status| status["data_safe"]["level"] == "bad");
+    let nodes = |mirror: &serde_json::Value| {
+        mirror["copies"]
+            .as_array()
+            .map(|copies| copies.iter().filter_map(number).collect())
+    };
+    let all: Vec<Vec<usize>> = status["mirrors"]
+        .as_array()
+        .expect("mirrors")
+        .iter()
+        .filter_map(nodes)
+        .collect();
+    cluster.kill(
+        all.iter()
+            .find(|nodes| {
+                nodes
+                    .iter()
+                    .all(|node| !all[0].contains(node) && *node != 1)
+            })
+            .expect("a distant mirror"),
+    );
+    cluster.wait_status(1, "a mirror is out of reach", SOON, |status| {
+        status["data_safe"]["level"] == "bad"
+    });
     sh(&cluster.mount(1), "timeout 60 fallocate -l 900M file");
 }
 
@@ -23,7 +44,11 @@ fn an_absent_mirror_stops_no_growth() {
 #[ignore = "needs root and /dev/fuse"]
 fn a_repeated_growth_counts_once() {
     let cluster = RealCluster::up(&Options::default());
-    pulsar(&cluster, 1, &["mkfs", "kept", "--reserve", "--size", "128M"]);
+    pulsar(
+        &cluster,
+        1,
+        &["mkfs", "kept", "--reserve", "--size", "128M"],
+    );
     cluster.verb("pause", &[2, 3]);
     std::thread::scope(|scope| {
         scope.spawn(|| pulsar(&cluster, 1, &["fs", "grow", "kept", "--by", "256M"]));
@@ -31,8 +56,17 @@ fn a_repeated_growth_counts_once() {
         cluster.verb("resume", &[2, 3]);
     });
     let status = cluster.status(1).expect("a status");
-    let mirrors = status["mirrors"].as_array().expect("mirrors").iter().filter(|mirror| mirror["fs"] == "kept");
-    assert_eq!(mirrors.filter_map(|mirror| mirror["size_bytes"].as_u64()).sum::<u64>(), 384 << 20);
+    let mirrors = status["mirrors"]
+        .as_array()
+        .expect("mirrors")
+        .iter()
+        .filter(|mirror| mirror["fs"] == "kept");
+    assert_eq!(
+        mirrors
+            .filter_map(|mirror| mirror["size_bytes"].as_u64())
+            .sum::<u64>(),
+        384 << 20
+    );
 }
 
 #[test]
@@ -42,10 +76,27 @@ fn nodes_share_the_last_region() {
     pulsar(&cluster, 1, &["mkfs", "small", "--size", "64M"]);
     for node in 1..=3 {
         sh(cluster.dir(), &format!("mkdir s{node}"));
-        pulsar(&cluster, node, &["mount", "small", &cluster.dir().join(format!("s{node}")).to_string_lossy()]);
+        pulsar(
+            &cluster,
+            node,
+            &[
+                "mount",
+                "small",
+                &cluster.dir().join(format!("s{node}")).to_string_lossy(),
+            ],
+        );
     }
-    let write = |node| format!("mkdir s{node}/{node}; for i in $(seq 60); do head -c 76000 /dev/zero > s{node}/{node}/$i; done");
-    together((1..=3).map(|node| (cluster.dir().to_owned(), write(node))).collect());
+    let write = |node| {
+        format!(
+            "mkdir s{node}/{node}; for i in $(seq 60); do head -c 76000 /dev/zero > \
+             s{node}/{node}/$i; done"
+        )
+    };
+    together(
+        (1..=3)
+            .map(|node| (cluster.dir().to_owned(), write(node)))
+            .collect(),
+    );
     sh(cluster.dir(), "umount s1 s2 s3");
 }
 
@@ -58,19 +109,33 @@ fn freed_space_serves_other_nodes_at_once() {
     let at = |dir: &str| cluster.dir().join(dir).display().to_string();
     for node in 1..=2 {
         sh(cluster.dir(), &format!("mkdir s{node}"));
-        pulsar(&cluster, node, &["mount", "small", &at(&format!("s{node}"))]);
+        pulsar(
+            &cluster,
+            node,
+            &["mount", "small", &at(&format!("s{node}"))],
+        );
     }
     let pass_on = |dir: &str, size: &str, fill: &str| {
         for remove in ["rm old", ": > empty; mv empty old"] {
-            sh(&cluster.dir().join("s1").join(dir), &format!("fallocate -l {size} old; sync old; {remove}"));
-            sh(&cluster.dir().join("s2").join(dir), &format!("{fill}; rm new"));
+            sh(
+                &cluster.dir().join("s1").join(dir),
+                &format!("fallocate -l {size} old; sync old; {remove}"),
+            );
+            sh(
+                &cluster.dir().join("s2").join(dir),
+                &format!("{fill}; rm new"),
+            );
         }
     };
     // Only a large reservation counts the free blocks before it begins.
     pass_on(".", "100M", "fallocate -l 100M new");
     pass_on(".", "100M", "fallocate -l 60M new");
     sh(cluster.dir(), "mkdir s1/limited");
-    pulsar(&cluster, 1, &["quota", "set", &at("s1/limited"), "--size", "8M"]);
+    pulsar(
+        &cluster,
+        1,
+        &["quota", "set", &at("s1/limited"), "--size", "8M"],
+    );
     pass_on("limited", "5M", "head -c 5M /dev/zero > new");
     sh(cluster.dir(), "umount s1 s2");
 }

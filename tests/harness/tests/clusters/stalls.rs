@@ -11,7 +11,10 @@ use std::time::Duration;
 
 /// Every write needs the disk of n2, because each node has a copy of everything.
 fn cluster_with_bad_disk() -> (BadDisk, RealCluster) {
-    let cluster = RealCluster::up(&Options { copies: 3, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        copies: 3,
+        ..Options::default()
+    });
     cluster.stop(&[2]);
     let disk = BadDisk::below(&cluster, 2);
     cluster.start(&[2]);
@@ -21,24 +24,39 @@ fn cluster_with_bad_disk() -> (BadDisk, RealCluster) {
 
 fn stalls(status: &serde_json::Value) -> Vec<&str> {
     let problems = status["problems"].as_array().into_iter().flatten();
-    problems.filter(|problem| problem["code"] == "stalled").filter_map(|problem| problem["what"].as_str()).collect()
+    problems
+        .filter(|problem| problem["code"] == "stalled")
+        .filter_map(|problem| problem["what"].as_str())
+        .collect()
 }
 
-/// Writes a file on n1 after `harm` has happened. Then n1 syncs the file, while the last node asks for its size.
+/// Writes a file on n1 after `harm` has happened. Then n1 syncs the file, while the last node asks
+/// for its size.
 fn sync_and_stat(cluster: &RealCluster, mib: usize, harm: impl FnOnce()) -> [JoinHandle<()>; 2] {
     let mut file = File::create(cluster.mount(1).join("file")).expect("a file");
-    file.write_all(b"x").and_then(|()| file.sync_all()).expect("it is durable");
+    file.write_all(b"x")
+        .and_then(|()| file.sync_all())
+        .expect("it is durable");
     harm();
     file.write_all(&vec![1; mib << 20]).expect("it is cached");
     let path = cluster.mounts().pop().expect("a node").join("file");
     [
         spawn(move || file.sync_all().expect("it is durable")),
-        spawn(move || assert_eq!(fs::metadata(path).expect("it exists").len(), 1 + (mib << 20) as u64)),
+        spawn(move || {
+            assert_eq!(
+                fs::metadata(path).expect("it exists").len(),
+                1 + (mib << 20) as u64
+            )
+        }),
     ]
 }
 
 fn finish(calls: [JoinHandle<()>; 2]) {
-    within(SOON, "the calls", || calls.into_iter().for_each(|call| call.join().expect("the call succeeds")));
+    within(SOON, "the calls", || {
+        calls
+            .into_iter()
+            .for_each(|call| call.join().expect("the call succeeds"))
+    });
 }
 
 /// Watches the status while the calls wait for longer than a stall takes.
@@ -48,7 +66,10 @@ fn assert_no_stall(cluster: &RealCluster, calls: &[JoinHandle<()>; 2]) {
         assert_eq!(stalls(&cluster.status(2).expect("a status")), [""; 0]);
         sleep(Duration::from_millis(500));
     }
-    assert!(calls.iter().all(|call| !call.is_finished()), "the calls were too fast for this test");
+    assert!(
+        calls.iter().all(|call| !call.is_finished()),
+        "the calls were too fast for this test"
+    );
 }
 
 #[test]
@@ -62,14 +83,35 @@ fn status_names_the_chain_of_a_stall() {
         ("on node n3, the call", "which node n1 holds"),
     ];
     // The cluster gives the disk up after 30 s.
-    cluster.wait_status(3, "each link of the chain", Duration::from_secs(25), |status| {
-        let has = |(start, end): &(&str, &str)| stalls(status).iter().any(|what| what.starts_with(start) && what.ends_with(end));
-        chain.iter().all(has) && status["writes_accepted"]["level"] == "bad"
-    });
-    assert_eq!(cluster.pulsar(1, &["status", "-x"]).expect("it runs").code, 2);
-    let page = cluster.status(1).and_then(|status| status["page"].as_str().map(str::to_owned)).expect("a page");
-    let metrics = sh(cluster.dir(), &format!("curl -sf --noproxy '*' {page}metrics | grep '^pulsar.*stalled'"));
-    assert!(metrics.contains("code=\"stalled\"} 2") && !metrics.contains("} 0"), "{metrics}");
+    cluster.wait_status(
+        3,
+        "each link of the chain",
+        Duration::from_secs(25),
+        |status| {
+            let has = |(start, end): &(&str, &str)| {
+                stalls(status)
+                    .iter()
+                    .any(|what| what.starts_with(start) && what.ends_with(end))
+            };
+            chain.iter().all(has) && status["writes_accepted"]["level"] == "bad"
+        },
+    );
+    assert_eq!(
+        cluster.pulsar(1, &["status", "-x"]).expect("it runs").code,
+        2
+    );
+    let page = cluster
+        .status(1)
+        .and_then(|status| status["page"].as_str().map(str::to_owned))
+        .expect("a page");
+    let metrics = sh(
+        cluster.dir(),
+        &format!("curl -sf --noproxy '*' {page}metrics | grep '^pulsar.*stalled'"),
+    );
+    assert!(
+        metrics.contains("code=\"stalled\"} 2") && !metrics.contains("} 0"),
+        "{metrics}"
+    );
     disk.order("well");
     finish(calls);
     cluster.wait_status(3, "no stall", SOON, |status| stalls(status).is_empty());
@@ -86,7 +128,8 @@ fn slow_disks_and_locks_are_no_stalls() {
         let dir = cluster.mount(3);
         move || sh(&dir, "flock -w 15 lock true || echo waited")
     });
-    // The disk serves one call after the other, and the daemon has five in flight. Each must end within the time of a stall.
+    // The disk serves one call after the other, and the daemon has five in flight. Each must end
+    // within the time of a stall.
     let calls = sync_and_stat(&cluster, 48, || disk.order("slow 1000"));
     assert_no_stall(&cluster, &calls);
     disk.order("well");
@@ -94,16 +137,23 @@ fn slow_disks_and_locks_are_no_stalls() {
     assert_eq!(locking.join().expect("flock ends"), "waited\n");
 }
 
-/// One group needs 14 s to reach the other node. With a third node, one connection could starve the other.
+/// One group needs 14 s to reach the other node. With a third node, one connection could starve the
+/// other.
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn a_slow_link_is_no_stall() {
-    let cluster = RealCluster::up(&Options { nodes: 2, netns: true, ..Options::default() });
+    let cluster = RealCluster::up(&Options {
+        nodes: 2,
+        netns: true,
+        ..Options::default()
+    });
     cluster.wait_healthy();
     let net = "$(ip netns identify $(cut -d' ' -f1 state/n1/data/pulsard.pid))";
     let tc = |line: &str| drop(sh(cluster.dir(), &format!("tc -n {net} qdisc {line}")));
     // At this speed, the queue of 'dev slow' would delay each heartbeat for longer than a lease.
-    let calls = sync_and_stat(&cluster, 16, || tc("add dev eth0 root tbf rate 600kbit burst 8k limit 40k"));
+    let calls = sync_and_stat(&cluster, 16, || {
+        tc("add dev eth0 root tbf rate 600kbit burst 8k limit 40k")
+    });
     assert_no_stall(&cluster, &calls);
     tc("del dev eth0 root");
     finish(calls);

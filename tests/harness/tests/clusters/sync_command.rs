@@ -1,8 +1,10 @@
-//! `sync -f` on mounts for which the kernel sends no SYNCFS. The tests need root and /dev/fuse. `ci` runs them.
+//! `sync -f` on mounts for which the kernel sends no SYNCFS. The tests need root and /dev/fuse.
+//! `ci` runs them.
 
 use harness::cluster::{Options, RealCluster, sh};
 
-/// Runs shell commands beside `plain`, a mount of node 3. It gets no loop device, because it has a mount namespace of its own.
+/// Runs shell commands beside `plain`, a mount of node 3. It gets no loop device, because it has a
+/// mount namespace of its own.
 #[track_caller]
 fn beside_plain_mount(cluster: &RealCluster, lines: &str) {
     let script = format!(
@@ -15,21 +17,35 @@ fn beside_plain_mount(cluster: &RealCluster, lines: &str) {
         cluster.program().display()
     );
     std::fs::write(cluster.dir().join("script"), script).expect("a script");
-    sh(cluster.dir(), "unshare --mount --propagation slave sh -eux script");
+    sh(
+        cluster.dir(),
+        "unshare --mount --propagation slave sh -eux script",
+    );
 }
 
-/// semantics.md: "`sync -f PATH` of GNU coreutils works, because the daemon recognizes the program when it opens a file or
-/// directory."
+/// semantics.md: "`sync -f PATH` of GNU coreutils works, because the daemon recognizes the program
+/// when it opens a file or directory."
 #[test]
 #[ignore = "needs root and /dev/fuse"]
 fn sync_command_needs_no_syncfs() {
     let cluster = RealCluster::up(&Options::default());
     for (dir, arguments) in [("a", "-f plain"), ("b", "plain/b/1 --file-system")] {
-        let write = format!("mkdir plain/{dir}; for n in $(seq 20); do echo $n >plain/{dir}/$n; done; echo 21 >n2/{dir}.other");
-        beside_plain_mount(&cluster, &format!("{write}; sync {arguments}; dev kill 1 2 3"));
+        let write = format!(
+            "mkdir plain/{dir}; for n in $(seq 20); do echo $n >plain/{dir}/$n; done; echo 21 \
+             >n2/{dir}.other"
+        );
+        beside_plain_mount(
+            &cluster,
+            &format!("{write}; sync {arguments}; dev kill 1 2 3"),
+        );
         cluster.start(&[1, 2, 3]);
         cluster.wait_healthy();
-        assert_eq!(sh(&cluster.mount(1), &format!("cat {dir}/* {dir}.other")).lines().count(), 21);
+        assert_eq!(
+            sh(&cluster.mount(1), &format!("cat {dir}/* {dir}.other"))
+                .lines()
+                .count(),
+            21
+        );
     }
 }
 

@@ -20,12 +20,18 @@ fn release(commit: &str) -> Option<String> {
     (!program.is_empty()).then_some(program)
 }
 
-/// A cluster of a release, and the directory with its program `pulsar`. A restart runs whatever has that name then.
+/// A cluster of a release, and the directory with its program `pulsar`. A restart runs whatever has
+/// that name then.
 fn running(release: &str) -> (TempDir, RealCluster) {
     let installed = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
     let program = installed.path().join("pulsar").display().to_string();
     sh(installed.path(), &format!("cp '{release}' pulsar"));
-    let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""))));
+    let cluster = RealCluster::stored(3, |dir| {
+        drop(sh(
+            dir,
+            &format!("'{program}' dev up --disk-size 1G --dir \"$PWD\""),
+        ))
+    });
     (installed, cluster)
 }
 
@@ -33,35 +39,69 @@ fn running(release: &str) -> (TempDir, RealCluster) {
 #[test]
 #[ignore = "long: builds an old release"]
 fn nodes_upgrade_under_their_programs() {
-    let Some(previous) = release(VERSION_0_2) else { return };
+    let Some(previous) = release(VERSION_0_2) else {
+        return;
+    };
     for order in [[1, 2, 3], [3, 2, 1]] {
         let (installed, cluster) = running(&previous);
-        let loads = order.map(|node| (node, Load::start(cluster.mount(node).join(format!("by-{node}")))));
-        sh(installed.path(), &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()));
+        let loads = order.map(|node| {
+            (
+                node,
+                Load::start(cluster.mount(node).join(format!("by-{node}"))),
+            )
+        });
+        sh(
+            installed.path(),
+            &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()),
+        );
         for node in order {
             pulsar(&cluster, node, &["restart"]);
             cluster.wait_healthy();
             // Each step makes the pool grow, with daemons of both versions.
-            sh(&cluster.mount(order[2]), &format!("fallocate -l 200M big-{node}; sync big-{node}"));
+            sh(
+                &cluster.mount(order[2]),
+                &format!("fallocate -l 200M big-{node}; sync big-{node}"),
+            );
         }
         for (node, load) in loads {
             let files = load.stop();
-            check(cluster.mount(node % 3 + 1).join(format!("by-{node}")), files);
+            check(
+                cluster.mount(node % 3 + 1).join(format!("by-{node}")),
+                files,
+            );
         }
-        cluster.wait_status(1, "no problem", SOON, |status| status["problems"].as_array().is_some_and(Vec::is_empty));
+        cluster.wait_status(1, "no problem", SOON, |status| {
+            status["problems"].as_array().is_some_and(Vec::is_empty)
+        });
         cluster.fsck(2);
     }
 }
 
-/// The old release knows no hidden root. Each daemon also continues or restores the mounts that the other helper has made.
+/// The old release knows no hidden root. Each daemon also continues or restores the mounts that the
+/// other helper has made.
 #[test]
 #[ignore = "long: builds an old release"]
 fn helpers_and_daemons_of_both_versions_agree() {
-    let Some(previous) = release(VERSION_0_2) else { return };
+    let Some(previous) = release(VERSION_0_2) else {
+        return;
+    };
     let (installed, cluster) = running(&previous);
     let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
-    let mount = |helper: &str| sh(dir, &format!("umount n1; '{helper}' --config state/n1/pulsar.toml mount dev n1"));
-    let works = |step: &str| assert_eq!(sh(dir, &format!("touch n2/{step}; rm n1/{step}; stat -c %i n1")), "1\n");
+    let mount = |helper: &str| {
+        sh(
+            dir,
+            &format!("umount n1; '{helper}' --config state/n1/pulsar.toml mount dev n1"),
+        )
+    };
+    let works = |step: &str| {
+        assert_eq!(
+            sh(
+                dir,
+                &format!("touch n2/{step}; rm n1/{step}; stat -c %i n1")
+            ),
+            "1\n"
+        )
+    };
     mount(&new);
     works("old-daemon");
     sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
@@ -82,30 +122,58 @@ fn helpers_and_daemons_of_both_versions_agree() {
         cluster.start(&[1]);
         works(end);
     }
-    assert_eq!(sh(dir, "findmnt -vno SOURCE --mountpoint n1"), "dev\n", "the old helper's source stays");
+    assert_eq!(
+        sh(dir, "findmnt -vno SOURCE --mountpoint n1"),
+        "dev\n",
+        "the old helper's source stays"
+    );
 }
 
 /// The two releases have different names for the child of the hidden root.
 #[test]
 #[ignore = "long: builds an old release"]
 fn an_upgrade_keeps_a_mounts_source() {
-    let Some(previous) = release(WITH_PREFIX) else { return };
+    let Some(previous) = release(WITH_PREFIX) else {
+        return;
+    };
     let (installed, cluster) = running(&previous);
     let (dir, new) = (cluster.dir(), cluster.program().display().to_string());
-    let shown = |node| sh(dir, &format!("ls n{node} >&2; findmnt -no SOURCE --mountpoint n{node} | tail -n 1"));
+    let shown = |node| {
+        sh(
+            dir,
+            &format!("ls n{node} >&2; findmnt -no SOURCE --mountpoint n{node} | tail -n 1"),
+        )
+    };
     let mount = |helper: &str| {
-        sh(dir, &format!("umount n2; ln -sf '{helper}' mount.pulsarfs; ./mount.pulsarfs --config state/n2/pulsar.toml dev n2"));
+        sh(
+            dir,
+            &format!(
+                "umount n2; ln -sf '{helper}' mount.pulsarfs; ./mount.pulsarfs --config \
+                 state/n2/pulsar.toml dev n2"
+            ),
+        );
         shown(2)
     };
     assert_eq!(mount(&new), "dev[/root]\n");
-    refused(&cluster, 1, &["replicate", "demote", "dev"], "too old for this command");
+    refused(
+        &cluster,
+        1,
+        &["replicate", "demote", "dev"],
+        "too old for this command",
+    );
     sh(installed.path(), &format!("rm pulsar; cp '{new}' pulsar"));
     for node in [1, 2] {
         pulsar(&cluster, node, &["restart"]);
         cluster.wait_healthy();
     }
-    assert_eq!([shown(1), shown(2)], ["pulsar:dev[/root]\n", "dev[/root]\n"]);
-    assert_eq!([mount(&previous), mount(&new)], ["pulsar:dev[/root]\n", "dev[/.pulsarfs-root]\n"]);
+    assert_eq!(
+        [shown(1), shown(2)],
+        ["pulsar:dev[/root]\n", "dev[/root]\n"]
+    );
+    assert_eq!(
+        [mount(&previous), mount(&new)],
+        ["pulsar:dev[/root]\n", "dev[/.pulsarfs-root]\n"]
+    );
     cluster.stop(&[1]);
     cluster.start(&[1]);
     assert_eq!(shown(1), "pulsar:dev[/.pulsarfs-root]\n");
@@ -115,23 +183,42 @@ fn an_upgrade_keeps_a_mounts_source() {
 #[test]
 #[ignore = "long: builds an old release"]
 fn new_features_wait_for_the_last_node() {
-    let Some(previous) = release(VERSION_0_2) else { return };
+    let Some(previous) = release(VERSION_0_2) else {
+        return;
+    };
     let (installed, cluster) = running(&previous);
-    sh(installed.path(), &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()));
+    sh(
+        installed.path(),
+        &format!("rm pulsar; cp '{}' pulsar", cluster.program().display()),
+    );
     let upgrade = |node| {
         pulsar(&cluster, node, &["restart"]);
         cluster.wait_healthy();
     };
-    let first_uses = [&["snapshot", "create", "dev", "s"][..], &["quota", "set", "dev", "--every-user", "--size", "1M"]];
+    let first_uses = [
+        &["snapshot", "create", "dev", "s"][..],
+        &["quota", "set", "dev", "--every-user", "--size", "1M"],
+    ];
     let dir = cluster.dir();
     sh(dir, "echo one > n3/file");
     upgrade(1);
     upgrade(2);
-    first_uses.iter().for_each(|command| refused(&cluster, 1, command, "upgrade or start n3"));
-    sh(dir, "chattr +i n1/file 2>&1 | grep 'not supported'; echo two >> n3/file");
+    first_uses
+        .iter()
+        .for_each(|command| refused(&cluster, 1, command, "upgrade or start n3"));
+    sh(
+        dir,
+        "chattr +i n1/file 2>&1 | grep 'not supported'; echo two >> n3/file",
+    );
     upgrade(3);
-    first_uses.iter().for_each(|command| drop(pulsar(&cluster, 1, command)));
-    sh(dir, "echo three >> n3/file; chattr +i n1/file; rm n3/file 2>&1 | grep 'not permitted'; chattr -i n3/file");
+    first_uses
+        .iter()
+        .for_each(|command| drop(pulsar(&cluster, 1, command)));
+    sh(
+        dir,
+        "echo three >> n3/file; chattr +i n1/file; rm n3/file 2>&1 | grep 'not permitted'; chattr \
+         -i n3/file",
+    );
     assert_eq!(sh(dir, "cat n3/.snapshots/s/file"), "one\ntwo\n");
     cluster.fsck(2);
 }
@@ -139,23 +226,42 @@ fn new_features_wait_for_the_last_node() {
 #[test]
 #[ignore = "long: builds an old release"]
 fn nodes_upgrade_one_by_one() {
-    let Some(previous) = release(VERSION_0_1) else { return };
+    let Some(previous) = release(VERSION_0_1) else {
+        return;
+    };
     // The first node leads, so both versions lead a mixed cluster.
     for order in [[1, 2, 3], [3, 2, 1]] {
-        let cluster = RealCluster::stored(3, |dir| drop(sh(dir, &format!("'{previous}' dev up --disk-size 1G --dir \"$PWD\""))));
+        let cluster = RealCluster::stored(3, |dir| {
+            drop(sh(
+                dir,
+                &format!("'{previous}' dev up --disk-size 1G --dir \"$PWD\""),
+            ))
+        });
         for (done, node) in order.into_iter().enumerate() {
             if done > 0 {
-                refused(&cluster, order[0], &["fs", "set", "dev", "limit=none"], "upgrade or start");
+                refused(
+                    &cluster,
+                    order[0],
+                    &["fs", "set", "dev", "limit=none"],
+                    "upgrade or start",
+                );
             }
             refused(&cluster, node, &["restart"], "cannot hand over");
             let name = |other: usize| format!("by-{other}-beside-{node}");
             let others = order.into_iter().filter(|other| *other != node);
-            let loads: Vec<_> = others.map(|other| (other, Load::start(cluster.mount(other).join(name(other))))).collect();
+            let loads: Vec<_> = others
+                .map(|other| (other, Load::start(cluster.mount(other).join(name(other)))))
+                .collect();
             cluster.stop(&[node]);
             cluster.start(&[node]);
             cluster.wait_healthy();
-            let written: Vec<_> = loads.into_iter().map(|(other, load)| (other, load.stop())).collect();
-            written.into_iter().for_each(|(other, files)| check(cluster.mount(node).join(name(other)), files));
+            let written: Vec<_> = loads
+                .into_iter()
+                .map(|(other, load)| (other, load.stop()))
+                .collect();
+            written
+                .into_iter()
+                .for_each(|(other, files)| check(cluster.mount(node).join(name(other)), files));
         }
         pulsar(&cluster, 2, &["fs", "set", "dev", "limit=none"]);
         cluster.fsck(2);
@@ -167,15 +273,33 @@ fn upgrade_the_package_of(commit: &str) {
     let Some(_) = release(commit) else { return };
     let dir = tempfile::tempdir_in(harness::cluster::base()).expect("a directory");
     let (build, program) = (source("packaging/debian/build"), harness::cluster::pulsar());
-    let package = sh(dir.path(), &format!("DPKG_DEB_COMPRESSOR_TYPE=none '{}' '{}' .", build.display(), program.display()));
-    on_machines("long_packages.sh", &[package.trim().into(), built("tests/previous.sh", &[commit, "deb"])]);
+    let package = sh(
+        dir.path(),
+        &format!(
+            "DPKG_DEB_COMPRESSOR_TYPE=none '{}' '{}' .",
+            build.display(),
+            program.display()
+        ),
+    );
+    on_machines(
+        "long_packages.sh",
+        &[
+            package.trim().into(),
+            built("tests/previous.sh", &[commit, "deb"]),
+        ],
+    );
 }
 
 #[test]
 #[ignore = "long: builds an old release"]
 fn the_manual_upgrades_the_first_release() {
-    let Some(previous) = release(FIRST) else { return };
-    on_machines("long_packages.sh", &[harness::cluster::pulsar(), previous.into()]);
+    let Some(previous) = release(FIRST) else {
+        return;
+    };
+    on_machines(
+        "long_packages.sh",
+        &[harness::cluster::pulsar(), previous.into()],
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The contents of a file, which can be sparse. Copies of the oracle share its pages, so that a search can keep many copies.
-//! They also share the digest in each page.
+//! The contents of a file, which can be sparse. Copies of the oracle share its pages, so that a
+//! search can keep many copies. They also share the digest in each page.
 //!
 //! Excludes: the maximum size of a file, and permissions (`super`).
 
@@ -20,7 +20,10 @@ struct Page {
 
 impl Page {
     fn zeroed() -> Page {
-        Page { bytes: vec![0; PAGE as usize].into(), digest: OnceLock::new() }
+        Page {
+            bytes: vec![0; PAGE as usize].into(),
+            digest: OnceLock::new(),
+        }
     }
 
     fn bytes_mut(&mut self) -> &mut [u8] {
@@ -29,7 +32,12 @@ impl Page {
     }
 
     fn digest(&self) -> Option<[u64; 2]> {
-        *self.digest.get_or_init(|| self.bytes.iter().any(|b| *b != 0).then(|| digest(&self.bytes)))
+        *self.digest.get_or_init(|| {
+            self.bytes
+                .iter()
+                .any(|b| *b != 0)
+                .then(|| digest(&self.bytes))
+        })
     }
 }
 
@@ -57,8 +65,9 @@ impl Contents {
         for (page, data) in self.pages.range(offset / PAGE..=(end - 1) / PAGE) {
             let from = (page * PAGE).max(offset);
             let to = ((page + 1) * PAGE).min(end);
-            out[(from - offset) as usize..(to - offset) as usize]
-                .copy_from_slice(&data.bytes[(from - page * PAGE) as usize..(to - page * PAGE) as usize]);
+            out[(from - offset) as usize..(to - offset) as usize].copy_from_slice(
+                &data.bytes[(from - page * PAGE) as usize..(to - page * PAGE) as usize],
+            );
         }
         out
     }
@@ -69,8 +78,12 @@ impl Contents {
         while at < end {
             let page = at / PAGE;
             let to = ((page + 1) * PAGE).min(end);
-            let data = self.pages.entry(page).or_insert_with(|| Arc::new(Page::zeroed()));
-            Arc::make_mut(data).bytes_mut()[(at - page * PAGE) as usize..(to - page * PAGE) as usize]
+            let data = self
+                .pages
+                .entry(page)
+                .or_insert_with(|| Arc::new(Page::zeroed()));
+            Arc::make_mut(data).bytes_mut()
+                [(at - page * PAGE) as usize..(to - page * PAGE) as usize]
                 .copy_from_slice(&bytes[(at - offset) as usize..(to - offset) as usize]);
             at = to;
         }
@@ -83,7 +96,11 @@ impl Contents {
         if offset >= end {
             return;
         }
-        let pages: Vec<u64> = self.pages.range(offset / PAGE..=(end - 1) / PAGE).map(|(p, _)| *p).collect();
+        let pages: Vec<u64> = self
+            .pages
+            .range(offset / PAGE..=(end - 1) / PAGE)
+            .map(|(p, _)| *p)
+            .collect();
         for page in pages {
             let from = (page * PAGE).max(offset) - page * PAGE;
             let to = ((page + 1) * PAGE).min(end) - page * PAGE;
@@ -99,18 +116,25 @@ impl Contents {
     fn first_byte(&self, from: u64) -> Option<u64> {
         self.pages.range(from / PAGE..).find_map(|(page, data)| {
             let start = from.saturating_sub(page * PAGE).min(PAGE) as usize;
-            data.bytes[start..].iter().position(|b| *b != 0).map(|at| page * PAGE + (start + at) as u64)
+            data.bytes[start..]
+                .iter()
+                .position(|b| *b != 0)
+                .map(|at| page * PAGE + (start + at) as u64)
         })
     }
 
-    /// The possible results of a seek. Bytes that are not zero are data. A hole must have zeros up to the end of its page.
+    /// The possible results of a seek. Bytes that are not zero are data. A hole must have zeros up
+    /// to the end of its page.
     pub(super) fn places(&self, offset: u64, data: bool) -> Outcome {
         if offset >= self.size {
             return Err(ENXIO);
         }
         let first = self.first_byte(offset);
         if data {
-            return Ok(Reply::Places(vec![(offset, first.unwrap_or(self.size - 1))], first.is_none()));
+            return Ok(Reply::Places(
+                vec![(offset, first.unwrap_or(self.size - 1))],
+                first.is_none(),
+            ));
         }
         let mut ranges = Vec::new();
         let mut at = offset;
@@ -144,7 +168,10 @@ impl Contents {
 impl Hash for Contents {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.size.hash(hasher);
-        let pages = self.pages.iter().filter_map(|(page, data)| Some((page, data.digest()?)));
+        let pages = self
+            .pages
+            .iter()
+            .filter_map(|(page, data)| Some((page, data.digest()?)));
         pages.for_each(|page| page.hash(hasher));
         u64::MAX.hash(hasher);
     }

@@ -1,5 +1,5 @@
-//! Names, and the links of inodes: created, linked, moved, exchanged and removed. A check that fails changes nothing. If
-//! several checks fail, the error is the one that Linux returns.
+//! Names, and the links of inodes: created, linked, moved, exchanged and removed. A check that
+//! fails changes nothing. If several checks fail, the error is the one that Linux returns.
 //!
 //! Excludes: walking paths (`super`), and permissions (`rights`).
 
@@ -40,7 +40,8 @@ impl Oracle {
         ino
     }
 
-    /// A file in a set-group-id directory gets the directory's group. A subdirectory also gets the bit.
+    /// A file in a set-group-id directory gets the directory's group. A subdirectory also gets the
+    /// bit.
     pub(super) fn inherit_group(&mut self, ino: u64, dir: u64) {
         let (mode, gid) = (self.node(dir).mode, self.node(dir).gid);
         if mode & 0o2000 != 0 {
@@ -78,7 +79,11 @@ impl Oracle {
             Err(ENOENT) => {}
             Err(e) => return Err(e),
         }
-        if self.nodes.get(&ino).is_none_or(|node| node.nlink == 0 && !node.nameless) {
+        if self
+            .nodes
+            .get(&ino)
+            .is_none_or(|node| node.nlink == 0 && !node.nameless)
+        {
             return Err(ENOENT);
         }
         self.check_link_source(ino)?;
@@ -157,7 +162,11 @@ impl Oracle {
             && self.node(target).is_dir()
             && self.is_below(from_dir, target)
         {
-            return Err(if flag == RenameFlag::Exchange { EINVAL } else { ENOTEMPTY });
+            return Err(if flag == RenameFlag::Exchange {
+                EINVAL
+            } else {
+                ENOTEMPTY
+            });
         }
         if target == Some(moved) {
             return Ok(Reply::Done);
@@ -176,7 +185,8 @@ impl Oracle {
         }
         if from_dir != to_dir {
             // A directory that gets another parent must be writable, because its `..` changes.
-            let other = target.filter(|target| flag == RenameFlag::Exchange && self.node(*target).is_dir());
+            let other =
+                target.filter(|target| flag == RenameFlag::Exchange && self.node(*target).is_dir());
             for dir in Some(moved).filter(|_| moves_dir).into_iter().chain(other) {
                 self.check(dir, WRITE)?;
             }
@@ -213,7 +223,8 @@ impl Oracle {
             if let Some(default) = self.node(from_dir).default {
                 self.node_mut(whiteout).inherit(default);
             }
-            self.entries(from_dir).insert(from_name.to_owned(), whiteout);
+            self.entries(from_dir)
+                .insert(from_name.to_owned(), whiteout);
         }
         Ok(Reply::Done)
     }

@@ -1,8 +1,10 @@
-//! A model of node leases. Three nodes vote, and one of them leads. The checker loses messages and holds elections at every moment.
+//! A model of node leases. Three nodes vote, and one of them leads. The checker loses messages and
+//! holds elections at every moment.
 //!
 //! It checks in every state that a node holds no lease once the cluster has declared it dead.
 //!
-//! Excludes: Raft. The model elects any node that a majority can elect, and commits any command that a majority can commit.
+//! Excludes: Raft. The model elects any node that a majority can elect, and commits any command
+//! that a majority can commit.
 
 use cluster::Timing;
 use cluster::testing::test_config;
@@ -71,7 +73,8 @@ enum Action {
     Pass,
     Deliver,
     Lose,
-    /// A node is elected by the vote of another one. The flag says whether its log has the declarations of earlier leaders.
+    /// A node is elected by the vote of another one. The flag says whether its log has the
+    /// declarations of earlier leaders.
     Elect(NodeId, NodeId, bool),
     /// A leader has applied an entry of its own term.
     Ready(NodeId),
@@ -85,12 +88,18 @@ impl State {
     }
 
     fn term(&self) -> u64 {
-        self.nodes.values().map(|node| node.status.term).max().unwrap_or(0)
+        self.nodes
+            .values()
+            .map(|node| node.status.term)
+            .max()
+            .unwrap_or(0)
     }
 
     fn input(&mut self, id: NodeId, input: Input) {
         let now = self.now();
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let mut out = Vec::new();
         node.core.step(now, input, &mut out);
         let term = node.status.term;
@@ -99,7 +108,9 @@ impl State {
                 // Leases do not depend on the progress of recovery.
                 Output::Send(_, Wire::Barrier { .. }) => {}
                 Output::Send(to, wire) => drop(self.wires.insert((id, to), wire)),
-                Output::Propose(command @ Command::NodesDown { .. }) if !self.declared.contains(&(term, command.clone())) => {
+                Output::Propose(command @ Command::NodesDown { .. })
+                    if !self.declared.contains(&(term, command.clone())) =>
+                {
                     self.declared.push((term, command));
                 }
                 _ => {}
@@ -109,8 +120,17 @@ impl State {
 
     fn set_status(&mut self, id: NodeId, term: u64, leader: NodeId, ready: bool) {
         let leading = id == leader;
-        let quorum = Quorum { nodes: (1..=NODES).map(NodeId).collect(), lost: 0 };
-        let status = RaftStatus { term, leader: Some(leader), leading, ready: leading && ready, quorums: vec![quorum] };
+        let quorum = Quorum {
+            nodes: (1..=NODES).map(NodeId).collect(),
+            lost: 0,
+        };
+        let status = RaftStatus {
+            term,
+            leader: Some(leader),
+            leading,
+            ready: leading && ready,
+            quorums: vec![quorum],
+        };
         if let Some(node) = self.nodes.get_mut(&id) {
             node.status = status.clone();
         }
@@ -119,8 +139,16 @@ impl State {
 
     /// A node applies the next configuration, if its term allows that.
     fn adopt(&mut self, id: NodeId) -> bool {
-        let Some(node) = self.nodes.get_mut(&id) else { return false };
-        let Some(next) = self.committed.get(node.adopted).filter(|next| next.term <= node.status.term) else { return false };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return false;
+        };
+        let Some(next) = self
+            .committed
+            .get(node.adopted)
+            .filter(|next| next.term <= node.status.term)
+        else {
+            return false;
+        };
         node.adopted += 1;
         let config = Arc::clone(&next.config);
         self.input(id, Input::Config(config));
@@ -129,7 +157,11 @@ impl State {
 
     /// Whether a majority could still follow a leader of a term.
     fn can_commit(&self, term: u64) -> bool {
-        self.nodes.values().filter(|node| node.status.term <= term).count() > NODES as usize / 2
+        self.nodes
+            .values()
+            .filter(|node| node.status.term <= term)
+            .count()
+            > NODES as usize / 2
     }
 }
 
@@ -154,15 +186,26 @@ impl Model for LeaseModel {
             retry: STEP * 1000,
         };
         let node = |id: NodeId| {
-            let incarnation = config.nodes.get(&id).map(|node| node.incarnation).unwrap_or_default();
+            let incarnation = config
+                .nodes
+                .get(&id)
+                .map(|node| node.incarnation)
+                .unwrap_or_default();
             let core = Membership::new(id, incarnation, None, Arc::new(config.clone()), timing);
-            Node { core, status: RaftStatus::default(), adopted: 1 }
+            Node {
+                core,
+                status: RaftStatus::default(),
+                adopted: 1,
+            }
         };
         let mut state = State {
             step: 0,
             nodes: (1..=NODES).map(NodeId).map(|id| (id, node(id))).collect(),
             wires: VecMap::new(),
-            committed: vec![Committed { term: 1, config: Arc::new(config.clone()) }],
+            committed: vec![Committed {
+                term: 1,
+                config: Arc::new(config.clone()),
+            }],
             declared: Vec::new(),
             elections: self.elections,
             losses: self.losses,
@@ -209,7 +252,9 @@ impl Model for LeaseModel {
         match action {
             Action::Pass => {
                 state.step += 1;
-                (1..=NODES).map(NodeId).for_each(|id| state.input(id, Input::Tick));
+                (1..=NODES)
+                    .map(NodeId)
+                    .for_each(|id| state.input(id, Input::Tick));
             }
             Action::Deliver => {
                 let ((from, to), wire) = state.wires.pop_first()?;
@@ -246,7 +291,10 @@ impl Model for LeaseModel {
                 if state.can_commit(term) {
                     let mut config = Config::clone(&state.committed.last()?.config);
                     config.apply(&command);
-                    state.committed.push(Committed { term, config: Arc::new(config) });
+                    state.committed.push(Committed {
+                        term,
+                        config: Arc::new(config),
+                    });
                 }
             }
             Action::Adopt(id) => {
@@ -261,18 +309,27 @@ impl Model for LeaseModel {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("a node declared dead holds no lease", |_, state: &State| {
-                let Some(newest) = state.committed.last() else { return false };
+                let Some(newest) = state.committed.last() else {
+                    return false;
+                };
                 state.nodes.iter().all(|(id, node)| {
                     let known = newest.config.nodes.get(id);
                     node.core.lease_until() <= state.now()
-                        || known.is_some_and(|known| known.up && known.incarnation == node.core.incarnation())
+                        || known.is_some_and(|known| {
+                            known.up && known.incarnation == node.core.incarnation()
+                        })
                 })
             }),
             Property::sometimes("a follower holds a lease", |_, state: &State| {
-                state.nodes.values().any(|node| !node.status.leading && node.core.lease_until() > state.now())
+                state
+                    .nodes
+                    .values()
+                    .any(|node| !node.status.leading && node.core.lease_until() > state.now())
             }),
             Property::sometimes("a later leader declares a node dead", |_, state: &State| {
-                state.committed.last().is_some_and(|newest| newest.term > 1 && newest.config.up().len() < NODES as usize)
+                state.committed.last().is_some_and(|newest| {
+                    newest.term > 1 && newest.config.up().len() < NODES as usize
+                })
             }),
         ]
     }
@@ -283,7 +340,12 @@ mod tests {
     use super::*;
     use stateright::Checker;
 
-    const MODEL: LeaseModel = LeaseModel { steps: 5, elections: 1, losses: 2, dead: 3 };
+    const MODEL: LeaseModel = LeaseModel {
+        steps: 5,
+        elections: 1,
+        losses: 2,
+        dead: 3,
+    };
 
     fn check(model: LeaseModel) {
         let checker = model.checker().threads(2).spawn_bfs().join();
@@ -299,7 +361,19 @@ mod tests {
 
     #[test]
     fn the_checker_finds_premature_death_declarations() {
-        let checker = LeaseModel { dead: 1, steps: 4, ..MODEL }.checker().threads(2).spawn_bfs().join();
-        assert!(checker.discovery("a node declared dead holds no lease").is_some());
+        let checker = LeaseModel {
+            dead: 1,
+            steps: 4,
+            ..MODEL
+        }
+        .checker()
+        .threads(2)
+        .spawn_bfs()
+        .join();
+        assert!(
+            checker
+                .discovery("a node declared dead holds no lease")
+                .is_some()
+        );
     }
 }

@@ -1,12 +1,13 @@
-//! A model of a mirror's writes. One writer sends groups to two copies. The checker breaks sessions and cuts the power of
-//! copies at every moment.
+//! A model of a mirror's writes. One writer sends groups to two copies. The checker breaks sessions
+//! and cuts the power of copies at every moment.
 //!
 //! It checks in every state:
 //! - An acknowledged group is durable on every copy.
 //! - The groups that are durable on a copy are a prefix of the writer's groups.
 //! - When no event is pending, all groups are acknowledged.
 //!
-//! Excludes: resync, and the exchange of messages during the recovery. Each epoch recovers in one step.
+//! Excludes: resync, and the exchange of messages during the recovery. Each epoch recovers in one
+//! step.
 
 use cluster::Epoch;
 use mirror::testing::copies::{Copy, Message, Writer, recover};
@@ -79,7 +80,9 @@ impl State {
 
     fn answer(&mut self, message: &Message, is_written: bool) {
         let session = &mut self.sessions[message.copy as usize - 1];
-        let Some(at) = session.asked.iter().position(|asked| asked.is(message)) else { return };
+        let Some(at) = session.asked.iter().position(|asked| asked.is(message)) else {
+            return;
+        };
         session.asked.remove(at);
         let messages = self.writer.answered(message, is_written);
         self.waits |= !is_written;
@@ -182,21 +185,37 @@ impl Model for MirrorModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("all copies have every acknowledged group", |_, state: &State| {
-                state.copies.iter().all(|copy| copy.groups().len() >= state.writer.acknowledged as usize)
-            }),
+            Property::always(
+                "all copies have every acknowledged group",
+                |_, state: &State| {
+                    state
+                        .copies
+                        .iter()
+                        .all(|copy| copy.groups().len() >= state.writer.acknowledged as usize)
+                },
+            ),
             Property::always("each copy has a prefix", |_, state: &State| {
-                state.copies.iter().all(|copy| copy.groups().into_iter().eq(1..=copy.groups().len() as u32))
+                state
+                    .copies
+                    .iter()
+                    .all(|copy| copy.groups().into_iter().eq(1..=copy.groups().len() as u32))
             }),
             Property::always("no group waits for ever", |model, state: &State| {
                 let mut actions = Vec::new();
                 model.actions(state, &mut actions);
-                let is_quiet = actions.iter().all(|a| matches!(a, Action::Submit | Action::Break(_) | Action::Crash(_)));
+                let is_quiet = actions
+                    .iter()
+                    .all(|a| matches!(a, Action::Submit | Action::Break(_) | Action::Crash(_)));
                 !is_quiet || state.writer.acknowledged == state.writer.submitted
             }),
-            Property::sometimes("all groups are acknowledged after all faults", |model, state: &State| {
-                state.writer.acknowledged == model.groups && state.breaks == 0 && state.crashes == 0
-            }),
+            Property::sometimes(
+                "all groups are acknowledged after all faults",
+                |model, state: &State| {
+                    state.writer.acknowledged == model.groups
+                        && state.breaks == 0
+                        && state.crashes == 0
+                },
+            ),
         ]
     }
 }
@@ -206,7 +225,12 @@ mod tests {
     use super::*;
     use stateright::Checker;
 
-    const MODEL: MirrorModel = MirrorModel { groups: 2, breaks: 1, crashes: 1, careless: false };
+    const MODEL: MirrorModel = MirrorModel {
+        groups: 2,
+        breaks: 1,
+        crashes: 1,
+        careless: false,
+    };
 
     fn check(model: MirrorModel) {
         let checker = model.checker().threads(2).spawn_bfs().join();
@@ -227,7 +251,14 @@ mod tests {
 
     #[test]
     fn skipped_groups_are_found() {
-        let checker = MirrorModel { careless: true, ..MODEL }.checker().threads(2).spawn_bfs().join();
+        let checker = MirrorModel {
+            careless: true,
+            ..MODEL
+        }
+        .checker()
+        .threads(2)
+        .spawn_bfs()
+        .join();
         assert!(checker.discovery("each copy has a prefix").is_some());
     }
 }

@@ -1,10 +1,11 @@
-//! A model of a resource group's hand-over between two nodes. The owner's daemon sends service leases, restarts, crashes or is
-//! cut off at any moment. Its messages and its writes are late or lost. The other node takes the lock as early as the cluster
-//! allows.
+//! A model of a resource group's hand-over between two nodes. The owner's daemon sends service
+//! leases, restarts, crashes or is cut off at any moment. Its messages and its writes are late or
+//! lost. The other node takes the lock as early as the cluster allows.
 //!
 //! It checks in every state that the old programs stand still once the successor has started.
 //!
-//! Excludes: the locks and the leases, which have their own models. A supervisor acts within half a grace.
+//! Excludes: the locks and the leases, which have their own models. A supervisor acts within half a
+//! grace.
 
 use cluster::Instant;
 use cluster::Timing;
@@ -86,7 +87,8 @@ enum Action {
     Plan,
     Write,
     Land,
-    /// The daemon's process ends. The flag says whether its last service lease still reaches the supervisor.
+    /// The daemon's process ends. The flag says whether its last service lease still reaches the
+    /// supervisor.
     End(bool),
     /// The next daemon has inherited the lock.
     Resume,
@@ -103,8 +105,12 @@ impl State {
 
     /// Lets the supervisor see all that has happened.
     fn catch_up(&mut self) {
-        let input =
-            self.wire.take().map_or(Input::Tick, |service_lease| Input::Directive(Directive { service_lease, orders: None }));
+        let input = self.wire.take().map_or(Input::Tick, |service_lease| {
+            Input::Directive(Directive {
+                service_lease,
+                orders: None,
+            })
+        });
         self.step_supervisor(input);
         if std::mem::take(&mut self.is_closing) {
             self.step_supervisor(Input::DaemonGone);
@@ -125,7 +131,12 @@ impl Model for GroupModel {
         let stored = Some(tenure.marking(false));
         vec![State {
             now: BEGIN,
-            daemon: Some(Daemon { tenure, wants_restart: false, stored, writing: None }),
+            daemon: Some(Daemon {
+                tenure,
+                wants_restart: false,
+                stored,
+                writing: None,
+            }),
             lease_until: BEGIN,
             supervisor: Supervisor::new(BEGIN),
             wire: None,
@@ -146,9 +157,19 @@ impl Model for GroupModel {
         match state.successor {
             _ if state.has_handed_over() => {}
             Some(_) => actions.extend([Pass, Deliver]),
-            None => {
-                actions.extend([Pass, ServiceLease, Deliver, Confirm, Plan, Write, Land, End(false), End(true), Resume, Take])
-            }
+            None => actions.extend([
+                Pass,
+                ServiceLease,
+                Deliver,
+                Confirm,
+                Plan,
+                Write,
+                Land,
+                End(false),
+                End(true),
+                Resume,
+                Take,
+            ]),
         }
     }
 
@@ -162,19 +183,38 @@ impl Model for GroupModel {
             }
             Action::ServiceLease => {
                 let daemon = state.daemon.as_mut().filter(|_| last.wire.is_none())?;
-                (state.service_leases, state.lease_until) = (state.service_leases.checked_sub(1)?, state.now + timing.lease);
+                (state.service_leases, state.lease_until) = (
+                    state.service_leases.checked_sub(1)?,
+                    state.now + timing.lease,
+                );
                 let is_early = self.bug == Some(Bug::EarlyWarning);
-                let stored = if is_early { Some(daemon.tenure.marking(daemon.wants_restart)) } else { daemon.stored };
-                state.wire = Some(daemon.tenure.service_lease(state.lease_until, false, daemon.wants_restart, stored));
+                let stored = if is_early {
+                    Some(daemon.tenure.marking(daemon.wants_restart))
+                } else {
+                    daemon.stored
+                };
+                state.wire = Some(daemon.tenure.service_lease(
+                    state.lease_until,
+                    false,
+                    daemon.wants_restart,
+                    stored,
+                ));
             }
             Action::Deliver => state.catch_up(),
-            Action::Confirm => state.daemon.as_mut()?.tenure.confirm(state.supervisor.report().serial),
+            Action::Confirm => state
+                .daemon
+                .as_mut()?
+                .tenure
+                .confirm(state.supervisor.report().serial),
             Action::Plan => {
                 state.plans = state.plans.checked_sub(1)?;
                 state.daemon.as_mut()?.wants_restart ^= true;
             }
             Action::Write => {
-                let daemon = state.daemon.as_mut().filter(|daemon| daemon.writing.is_none())?;
+                let daemon = state
+                    .daemon
+                    .as_mut()
+                    .filter(|daemon| daemon.writing.is_none())?;
                 daemon.writing = Some(daemon.tenure.marking(daemon.wants_restart));
             }
             Action::Land => {
@@ -183,15 +223,23 @@ impl Model for GroupModel {
                 (daemon.stored, state.mark) = (Some(marking), marking.mark);
             }
             Action::End(arrives) => {
-                // Only a supervisor that has confirmed the warning is left on purpose, and only then does the lock pass on.
+                // Only a supervisor that has confirmed the warning is left on purpose, and only
+                // then does the lock pass on.
                 state.has_resumed |= !state.daemon.take()?.tenure.is_warned();
                 (state.wire, state.is_closing) = (state.wire.filter(|_| arrives), true);
             }
             Action::Resume if state.daemon.is_none() && !state.has_resumed => {
                 state.catch_up();
                 let tenure = Tenure::resume(&timing, state.supervisor.report().serial);
-                (state.daemon, state.has_resumed) =
-                    (Some(Daemon { tenure, wants_restart: false, stored: None, writing: None }), true);
+                (state.daemon, state.has_resumed) = (
+                    Some(Daemon {
+                        tenure,
+                        wants_restart: false,
+                        stored: None,
+                        writing: None,
+                    }),
+                    true,
+                );
             }
             Action::Resume => return None,
             Action::Take => {
@@ -214,10 +262,17 @@ impl Model for GroupModel {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(SAFE, |_, state: &State| !(state.has_handed_over() && state.old_programs_run)),
-            Property::sometimes("the successor starts", |_, state: &State| state.has_handed_over()),
+            Property::always(SAFE, |_, state: &State| {
+                !(state.has_handed_over() && state.old_programs_run)
+            }),
+            Property::sometimes("the successor starts", |_, state: &State| {
+                state.has_handed_over()
+            }),
             Property::sometimes("programs outlive a restart", |_, state: &State| {
-                state.has_resumed && state.old_programs_run && state.daemon.is_some() && state.mark == Mark::Held
+                state.has_resumed
+                    && state.old_programs_run
+                    && state.daemon.is_some()
+                    && state.mark == Mark::Held
             }),
         ]
     }
@@ -230,7 +285,12 @@ mod tests {
     use super::*;
     use stateright::Checker;
 
-    const MODEL: GroupModel = GroupModel { steps: 3, service_leases: 4, plans: 3, bug: None };
+    const MODEL: GroupModel = GroupModel {
+        steps: 3,
+        service_leases: 4,
+        plans: 3,
+        bug: None,
+    };
 
     #[test]
     fn two_owners_never_run_at_once() {
@@ -242,7 +302,14 @@ mod tests {
     #[test]
     fn the_checker_finds_hasty_successors() {
         for bug in [Bug::NoWait, Bug::IgnoredMark, Bug::EarlyWarning] {
-            let checker = GroupModel { bug: Some(bug), steps: 0, ..MODEL }.checker().spawn_bfs().join();
+            let checker = GroupModel {
+                bug: Some(bug),
+                steps: 0,
+                ..MODEL
+            }
+            .checker()
+            .spawn_bfs()
+            .join();
             assert!(checker.discovery(SAFE).is_some(), "{bug:?}");
         }
     }

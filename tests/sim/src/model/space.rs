@@ -1,9 +1,11 @@
-//! A model of one search for space. The file system has at most one free block, and the pool at most one extension.
+//! A model of one search for space. The file system has at most one free block, and the pool at
+//! most one extension.
 //!
-//! Between any two moves of the search, other nodes take that space without using it up, or give it back to the pool. A disk
-//! hangs, the zeroing stalls, and the node loses its lease.
+//! Between any two moves of the search, other nodes take that space without using it up, or give it
+//! back to the pool. A disk hangs, the zeroing stalls, and the node loses its lease.
 //!
-//! Excludes: the tokens of regions, which have their own model, and the place of the block in its region.
+//! Excludes: the tokens of regions, which have their own model, and the place of the block in its
+//! region.
 
 use cluster::{MirrorId, Revision};
 use sld::ObjectId;
@@ -11,7 +13,8 @@ use sld::blocks::search::{Found, Goal, Next, Search, Situation};
 use sld::calls::Cause;
 use stateright::{Model, Property};
 
-/// After this many steps in a world that stands still, the search must have ended, or must name its obstacle.
+/// After this many steps in a world that stands still, the search must have ended, or must name its
+/// obstacle.
 const STEPS_MAX: u8 = 20;
 const MIRROR: Cause = Cause::Mirror(MirrorId(1));
 const TOKEN: Cause = Cause::Token(ObjectId::Region(1, 0));
@@ -102,7 +105,8 @@ enum Action {
     OtherGrows,
     OtherLeases,
     Promise,
-    /// The revision of the promise ends. The flag says whether the block's mirror goes back to the pool.
+    /// The revision of the promise ends. The flag says whether the block's mirror goes back to the
+    /// pool.
     Release(bool),
     HangOrThaw,
     LoseOrRegainLease,
@@ -131,7 +135,13 @@ impl State {
     }
 
     fn situation(&self, bug: Option<Bug>) -> Situation {
-        let revision = |number| Revision(if bug == Some(Bug::NoRevisions) { 0 } else { number });
+        let revision = |number| {
+            Revision(if bug == Some(Bug::NoRevisions) {
+                0
+            } else {
+                number
+            })
+        };
         let (free_space, space_soon) = match self.pool {
             Pool::Empty => (0, 0),
             Pool::Zeroing => (0, 16),
@@ -181,7 +191,8 @@ impl State {
 
     fn grow(&mut self) -> Found {
         if self.pool == Pool::Ready {
-            (self.pool, self.block, self.revision) = (Pool::Empty, Block::Unleased, self.revision + 1);
+            (self.pool, self.block, self.revision) =
+                (Pool::Empty, Block::Unleased, self.revision + 1);
         }
         Found::Something
     }
@@ -190,10 +201,16 @@ impl State {
         match (step, self.block) {
             (Next::Lease | Next::Steal, _) => return self.lease(step == Next::Steal, bug),
             (Next::Grow, _) => return self.grow(),
-            (Next::Count, _) if self.is_visible() || bug == Some(Bug::FalseHope) => return Found::Something,
-            (Next::AwaitFrees, Block::Removed) if self.is_hung => return Found::Late(Cause::Notice),
+            (Next::Count, _) if self.is_visible() || bug == Some(Bug::FalseHope) => {
+                return Found::Something;
+            }
+            (Next::AwaitFrees, Block::Removed) if self.is_hung => {
+                return Found::Late(Cause::Notice);
+            }
             (Next::AwaitFrees, Block::Removed) => self.block = Block::Foreign,
-            (Next::FlushFrees, Block::Leaving) | (Next::Share, Block::OtherUse) => self.block = Block::Mine,
+            (Next::FlushFrees, Block::Leaving) | (Next::Share, Block::OtherUse) => {
+                self.block = Block::Mine
+            }
             _ => {}
         }
         Found::Nothing
@@ -210,25 +227,41 @@ impl State {
         }
         self.has_block = self.block == Block::Mine && !self.is_withholding && !self.is_cut_off;
         // The allocator enters a revision within moments, so the steps before that do not count.
-        self.steps = if self.entered == self.revision { STEPS_MAX.min(self.steps + 1) } else { 0 };
+        self.steps = if self.entered == self.revision {
+            STEPS_MAX.min(self.steps + 1)
+        } else {
+            0
+        };
     }
 
     /// Returns `None` if the event cannot happen now.
     fn disturb(&mut self, action: Action) -> Option<()> {
-        let (is_entered, is_open) = (self.entered == self.revision, !matches!(self.block, Block::Suspect | Block::Away));
+        let (is_entered, is_open) = (
+            self.entered == self.revision,
+            !matches!(self.block, Block::Suspect | Block::Away),
+        );
         match (action, self.block, self.pool) {
             (Action::Clear, _, Pool::Zeroing | Pool::Scarce) => self.pool = Pool::Ready,
             // The end of a repair begins no revision.
             (Action::Return, Block::Suspect, _) => self.block = Block::Unleased,
-            (Action::Return, Block::Away, _) => (self.block, self.revision) = (Block::Unleased, self.revision + 1),
+            (Action::Return, Block::Away, _) => {
+                (self.block, self.revision) = (Block::Unleased, self.revision + 1)
+            }
             (Action::OtherGrows, Block::Nowhere, Pool::Ready) => drop(self.grow()),
-            (Action::OtherLeases, Block::Mine | Block::OtherUse | Block::Unleased, _) => self.block = Block::Foreign,
-            (Action::Promise, ..) if is_entered && is_open && !self.is_withholding => self.is_withholding = true,
+            (Action::OtherLeases, Block::Mine | Block::OtherUse | Block::Unleased, _) => {
+                self.block = Block::Foreign
+            }
+            (Action::Promise, ..) if is_entered && is_open && !self.is_withholding => {
+                self.is_withholding = true
+            }
             (Action::Release(false), ..) if is_entered && self.is_withholding => self.revision += 1,
-            (Action::Release(true), Block::Mine | Block::Unleased | Block::Foreign, Pool::Empty)
-                if is_entered && self.is_withholding =>
-            {
-                (self.block, self.pool, self.revision) = (Block::Nowhere, Pool::Zeroing, self.revision + 1);
+            (
+                Action::Release(true),
+                Block::Mine | Block::Unleased | Block::Foreign,
+                Pool::Empty,
+            ) if is_entered && self.is_withholding => {
+                (self.block, self.pool, self.revision) =
+                    (Block::Nowhere, Pool::Zeroing, self.revision + 1);
             }
             (Action::HangOrThaw, ..) => self.is_hung ^= true,
             (Action::LoseOrRegainLease, ..) => self.is_cut_off ^= true,
@@ -245,7 +278,9 @@ impl Model for SpaceModel {
 
     fn init_states(&self) -> Vec<State> {
         use Block::*;
-        let blocks = [Nowhere, OtherUse, Leaving, Unleased, Foreign, Removed, Suspect, Away];
+        let blocks = [
+            Nowhere, OtherUse, Leaving, Unleased, Foreign, Removed, Suspect, Away,
+        ];
         let pools = [Pool::Empty, Pool::Zeroing, Pool::Scarce, Pool::Ready];
         let state = |goal, block, pool| State {
             goal,
@@ -264,13 +299,25 @@ impl Model for SpaceModel {
             steps: 0,
             disturbances: self.disturbances,
         };
-        let states = blocks.into_iter().flat_map(|block| pools.map(|pool| (block, pool)));
+        let states = blocks
+            .into_iter()
+            .flat_map(|block| pools.map(|pool| (block, pool)));
         // A repair differs from other operations only beside suspect mirrors.
         let repairs = pools.map(|pool| state(Goal::Repair, Suspect, pool));
-        let states = states.flat_map(|(block, pool)| [Goal::Blocks, Goal::Wish].map(|goal| state(goal, block, pool)));
+        let states = states.flat_map(|(block, pool)| {
+            [Goal::Blocks, Goal::Wish].map(|goal| state(goal, block, pool))
+        });
         // A search without a recall may miss a removed file.
-        let resting = |state: &State| (state.block != Removed).then(|| State { is_resting: true, ..state.clone() });
-        states.chain(repairs).flat_map(|state| resting(&state).into_iter().chain([state])).collect()
+        let resting = |state: &State| {
+            (state.block != Removed).then(|| State {
+                is_resting: true,
+                ..state.clone()
+            })
+        };
+        states
+            .chain(repairs)
+            .flat_map(|state| resting(&state).into_iter().chain([state]))
+            .collect()
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -281,7 +328,15 @@ impl Model for SpaceModel {
         actions.push(Search);
         actions.extend((state.entered < state.revision).then_some(Enter));
         if state.disturbances > 0 {
-            actions.extend([Clear, Return, OtherGrows, OtherLeases, Promise, Release(false), Release(true)]);
+            actions.extend([
+                Clear,
+                Return,
+                OtherGrows,
+                OtherLeases,
+                Promise,
+                Release(false),
+                Release(true),
+            ]);
             actions.extend([HangOrThaw, LoseOrRegainLease]);
         }
     }
@@ -302,25 +357,42 @@ impl Model for SpaceModel {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(TRULY_FULL, |_, s: &State| {
-                s.step != Some(Next::Full) || s.goal == Goal::Wish || (s.block, s.pool) == (Block::Nowhere, Pool::Empty)
+                s.step != Some(Next::Full)
+                    || s.goal == Goal::Wish
+                    || (s.block, s.pool) == (Block::Nowhere, Pool::Empty)
             }),
-            Property::always(ENDS, |_, s: &State| s.steps < STEPS_MAX || s.obstacle().is_some()),
+            Property::always(ENDS, |_, s: &State| {
+                s.steps < STEPS_MAX || s.obstacle().is_some()
+            }),
             Property::always(TRUE_CAUSE, |_, s: &State| {
                 s.steps < STEPS_MAX || s.obstacle().is_none_or(|it| it == s.search.cause())
             }),
             Property::always(NO_VAIN_GROWTH, |_, s: &State| {
                 !(matches!(s.step, Some(Next::Grow | Next::AwaitPool)) && s.is_late())
             }),
-            Property::always("only absent and suspect mirrors are out of reach", |_, s: &State| {
-                s.step != Some(Next::OutOfReach) || s.block == Block::Away || (s.block, s.goal) == (Block::Suspect, Goal::Blocks)
-            }),
+            Property::always(
+                "only absent and suspect mirrors are out of reach",
+                |_, s: &State| {
+                    s.step != Some(Next::OutOfReach)
+                        || s.block == Block::Away
+                        || (s.block, s.goal) == (Block::Suspect, Goal::Blocks)
+                },
+            ),
             Property::always("only a repair enters suspect mirrors", |_, s: &State| {
                 !s.search.is_in_suspects() || s.goal == Goal::Repair
             }),
-            Property::always("a wish steals nothing", |_, s: &State| s.goal != Goal::Wish || s.step != Some(Next::Steal)),
-            Property::sometimes("the file system is full", |_, s: &State| s.step == Some(Next::Full) && s.goal == Goal::Blocks),
-            Property::sometimes("a repair gets a suspect block", |_, s: &State| s.has_block && s.search.is_in_suspects()),
-            Property::sometimes("a mirror holds up a search", |_, s: &State| s.steps == STEPS_MAX && s.search.cause() == MIRROR),
+            Property::always("a wish steals nothing", |_, s: &State| {
+                s.goal != Goal::Wish || s.step != Some(Next::Steal)
+            }),
+            Property::sometimes("the file system is full", |_, s: &State| {
+                s.step == Some(Next::Full) && s.goal == Goal::Blocks
+            }),
+            Property::sometimes("a repair gets a suspect block", |_, s: &State| {
+                s.has_block && s.search.is_in_suspects()
+            }),
+            Property::sometimes("a mirror holds up a search", |_, s: &State| {
+                s.steps == STEPS_MAX && s.search.cause() == MIRROR
+            }),
             Property::sometimes("a node holds up a search", |_, s: &State| {
                 s.steps == STEPS_MAX && s.search.cause() == Cause::Notice
             }),
@@ -343,7 +415,13 @@ mod tests {
 
     #[test]
     fn searches_end_or_name_their_cause() {
-        let checker = SpaceModel { disturbances: 3, bug: None }.checker().spawn_bfs().join();
+        let checker = SpaceModel {
+            disturbances: 3,
+            bug: None,
+        }
+        .checker()
+        .spawn_bfs()
+        .join();
         checker.assert_properties();
         eprintln!("{} states", checker.unique_state_count());
     }
@@ -351,8 +429,16 @@ mod tests {
     #[test]
     fn the_checker_finds_wrong_searches() {
         let finds = |bug, properties: &[&'static str]| {
-            let checker = SpaceModel { disturbances: 2, bug: Some(bug) }.checker().spawn_bfs().join();
-            properties.iter().for_each(|property| assert!(checker.discovery(property).is_some(), "{bug:?}: {property}"));
+            let checker = SpaceModel {
+                disturbances: 2,
+                bug: Some(bug),
+            }
+            .checker()
+            .spawn_bfs()
+            .join();
+            properties.iter().for_each(|property| {
+                assert!(checker.discovery(property).is_some(), "{bug:?}: {property}")
+            });
         };
         finds(Bug::LateIsNothing, &[NO_VAIN_GROWTH, TRUE_CAUSE]);
         finds(Bug::NoRevisions, &[TRULY_FULL]);

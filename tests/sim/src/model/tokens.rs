@@ -1,5 +1,6 @@
-//! A model of the token protocol. It has the masters, holders and links of a few nodes that all want one object. The checker
-//! tries every order of deliveries, with sessions that break and nodes that die.
+//! A model of the token protocol. It has the masters, holders and links of a few nodes that all
+//! want one object. The checker tries every order of deliveries, with sessions that break and nodes
+//! that die.
 //!
 //! It checks in every state:
 //! - An operation with exclusive access to the object is the only one on any living node.
@@ -25,11 +26,22 @@ use std::time::Duration;
 /// The object that all nodes want.
 const OBJECT: ObjectId = ObjectId::Inode(1 << 32 | 1);
 /// The block that each exclusive operation changes, and that each operation caches.
-const BLOCK: Extent = Extent { start: BlockNo { mirror: MirrorId(1), index: 2 }, len: 1 };
-/// The links do not depend on time here. Only the timers of the time slices advance a holder's clock.
+const BLOCK: Extent = Extent {
+    start: BlockNo {
+        mirror: MirrorId(1),
+        index: 2,
+    },
+    len: 1,
+};
+/// The links do not depend on time here. Only the timers of the time slices advance a holder's
+/// clock.
 const NOW: Instant = Instant(0);
 /// A time slice outlasts two pauses among writers, and otherwise one.
-const TIME_SLICES: SliceTimes = SliceTimes { pause: PAUSE, brief: PAUSE, long: PAUSE.saturating_mul(2) };
+const TIME_SLICES: SliceTimes = SliceTimes {
+    pause: PAUSE,
+    brief: PAUSE,
+    long: PAUSE.saturating_mul(2),
+};
 const PAUSE: Duration = Duration::from_nanos(1);
 
 /// The limits of a check.
@@ -52,7 +64,8 @@ struct TokenModel {
     endless_time_slices: bool,
     /// A planted bug: a holder does not note the blocks that it changes.
     hides_changes: bool,
-    /// A planted bug: a holder gives up a token before it has flushed, and while an operation still uses it.
+    /// A planted bug: a holder gives up a token before it has flushed, and while an operation still
+    /// uses it.
     early_release: bool,
 }
 
@@ -124,8 +137,22 @@ impl Hash for State {
             has_overtaken,
             has_woken,
         } = self;
-        let rest = (broken, recovered, finished, breaks, deaths, granted, has_yielded, has_overtaken, has_woken, config.level);
-        hash_text(state, format_args!("{nodes:?}{wires:?}{}{rest:?}", config.epoch));
+        let rest = (
+            broken,
+            recovered,
+            finished,
+            breaks,
+            deaths,
+            granted,
+            has_yielded,
+            has_overtaken,
+            has_woken,
+            config.level,
+        );
+        hash_text(
+            state,
+            format_args!("{nodes:?}{wires:?}{}{rest:?}", config.epoch),
+        );
     }
 }
 
@@ -154,21 +181,26 @@ enum Action {
 
 impl TokenModel {
     fn act(&self, state: &mut State, id: NodeId, act: impl FnOnce(&mut Node, &mut Step)) {
-        let Some(node) = state.nodes.get_mut(&id) else { return };
+        let Some(node) = state.nodes.get_mut(&id) else {
+            return;
+        };
         let (mut step, mut has_written) = (Step::default(), false);
         act(node, &mut step);
         while !step.events.is_empty() {
             for event in std::mem::take(&mut step.events) {
                 match event {
                     Event::Admitted(waiter) => {
-                        // Even the number of a request that was admitted at once is known here, because events are handled
-                        // after the call.
+                        // Even the number of a request that was admitted at once is known here,
+                        // because events are handled after the call.
                         if let Some((waiting, mode)) = node.waiting
                             && waiting == waiter
                         {
                             node.waiting = None;
                             node.using = Some(mode);
-                            node.cached.get_or_insert(Cached { is_current: true, asleep: None });
+                            node.cached.get_or_insert(Cached {
+                                is_current: true,
+                                asleep: None,
+                            });
                             has_written |= node.tokens.holder.writes(OBJECT, true);
                             if mode == Mode::Exclusive && !self.hides_changes {
                                 node.tokens.holder.writes_blocks(OBJECT, BLOCK, false);
@@ -176,17 +208,33 @@ impl TokenModel {
                             state.granted = state.granted.saturating_add(1).min(9);
                         }
                     }
-                    Event::Revoke { object, keep, generation } => node.flushing.push_back((object, keep, generation)),
+                    Event::Revoke {
+                        object,
+                        keep,
+                        generation,
+                    } => node.flushing.push_back((object, keep, generation)),
                     Event::Granted { missed, .. } => {
-                        let unchanged = missed.filter(|missed| missed.changes.extents.is_empty()).map(|missed| missed.since);
-                        let woken = node.cached.filter(|cached| cached.asleep.is_some() && cached.asleep == unchanged);
-                        node.cached = woken.map(|cached| Cached { asleep: None, ..cached });
+                        let unchanged = missed
+                            .filter(|missed| missed.changes.extents.is_empty())
+                            .map(|missed| missed.since);
+                        let woken = node
+                            .cached
+                            .filter(|cached| cached.asleep.is_some() && cached.asleep == unchanged);
+                        node.cached = woken.map(|cached| Cached {
+                            asleep: None,
+                            ..cached
+                        });
                         state.has_woken |= woken.is_some();
                     }
-                    Event::Disclaimed { .. } => node.cached = node.cached.filter(|cached| cached.asleep.is_none()),
-                    Event::TimeSlice { until, .. } if !self.endless_time_slices => node.timers.push_back(until),
+                    Event::Disclaimed { .. } => {
+                        node.cached = node.cached.filter(|cached| cached.asleep.is_none())
+                    }
+                    Event::TimeSlice { until, .. } if !self.endless_time_slices => {
+                        node.timers.push_back(until)
+                    }
                     Event::Unknown { object, seq, keep } => {
-                        node.tokens.with(NOW, &mut step, |h, out| h.answer(object, seq, keep, out));
+                        node.tokens
+                            .with(NOW, &mut step, |h, out| h.answer(object, seq, keep, out));
                     }
                     _ => {}
                 }
@@ -197,11 +245,21 @@ impl TokenModel {
             node.waiting = None;
             node.flushing.clear();
         }
-        for (_, other) in state.nodes.iter_mut().filter(|(other, _)| has_written && **other != id) {
-            other.cached.iter_mut().for_each(|cached| cached.is_current = false);
+        for (_, other) in state
+            .nodes
+            .iter_mut()
+            .filter(|(other, _)| has_written && **other != id)
+        {
+            other
+                .cached
+                .iter_mut()
+                .for_each(|cached| cached.is_current = false);
         }
         for (to, envelope) in step.envelopes {
-            state.has_yielded |= envelope.messages.iter().any(|msg| matches!(msg, Msg::Yield { .. }));
+            state.has_yielded |= envelope
+                .messages
+                .iter()
+                .any(|msg| matches!(msg, Msg::Yield { .. }));
             if state.config.nodes.get(&to).is_some_and(|n| n.up) {
                 state.wires.entry((id, to)).or_default().push_back(envelope);
             }
@@ -210,16 +268,28 @@ impl TokenModel {
             state.finished.insert(id);
         }
         let epoch = state.config.epoch;
-        if state.recovered < Layer::Mirror && state.nodes.values().all(|n| n.seen >= (epoch, Layer::Cluster, Level::FIRST)) {
+        if state.recovered < Layer::Mirror
+            && state
+                .nodes
+                .values()
+                .all(|n| n.seen >= (epoch, Layer::Cluster, Level::FIRST))
+        {
             state.recovered = Layer::Mirror;
         }
-        if state.recovered == Layer::Mirror && state.nodes.keys().all(|n| state.finished.contains(n)) {
+        if state.recovered == Layer::Mirror
+            && state.nodes.keys().all(|n| state.finished.contains(n))
+        {
             state.recovered = Layer::Sld;
         }
     }
 
     fn see(&self, state: &mut State, id: NodeId) {
-        let view = View { me: id, config: state.config.clone(), recovered: state.recovered, member: true };
+        let view = View {
+            me: id,
+            config: state.config.clone(),
+            recovered: state.recovered,
+            member: true,
+        };
         let seen = state.newest();
         self.act(state, id, |node, step| {
             node.seen = seen;
@@ -233,8 +303,15 @@ impl Model for TokenModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let level = if self.is_upgrading { Level::HOLDS } else { Level::SHARING };
-        let config = Arc::new(Config { level, ..test_config(self.nodes, 2.min(self.nodes), mirror::REGION_BLOCKS) });
+        let level = if self.is_upgrading {
+            Level::HOLDS
+        } else {
+            Level::SHARING
+        };
+        let config = Arc::new(Config {
+            level,
+            ..test_config(self.nodes, 2.min(self.nodes), mirror::REGION_BLOCKS)
+        });
         let nodes = config.nodes.keys().map(|id| {
             let mut tokens = Tokens::new(*id, 8);
             tokens.holder.enable_time_slices(self.time_slices);
@@ -271,8 +348,14 @@ impl Model for TokenModel {
                 self.see(&mut state, *id);
                 let wires: Vec<_> = state.wires.keys().copied().collect();
                 for (from, to) in wires {
-                    while let Some(envelope) = state.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front) {
-                        self.act(&mut state, to, |n, step| n.tokens.receive(NOW, from, envelope, step));
+                    while let Some(envelope) = state
+                        .wires
+                        .get_mut(&(from, to))
+                        .and_then(VecDeque::pop_front)
+                    {
+                        self.act(&mut state, to, |n, step| {
+                            n.tokens.receive(NOW, from, envelope, step)
+                        });
                     }
                 }
             }
@@ -325,40 +408,64 @@ impl Model for TokenModel {
                 let was_wanted = state.nodes[&id].tokens.holder.is_wanted(OBJECT);
                 self.act(&mut state, id, |node, step| {
                     node.left -= 1;
-                    let waiter = node.tokens.with(NOW, step, |h, out| h.wait(OBJECT, mode, out));
+                    let waiter = node
+                        .tokens
+                        .with(NOW, step, |h, out| h.wait(OBJECT, mode, out));
                     node.waiting = Some((waiter, mode));
                 });
                 state.has_overtaken |= was_wanted && state.nodes[&id].using.is_some();
             }
             Action::Prefetch(id) => self.act(&mut state, id, |node, step| {
                 node.may_prefetch = false;
-                node.tokens.with(NOW, step, |h, out| h.ask_ahead(&[(OBJECT, Mode::Shared)], out));
+                node.tokens.with(NOW, step, |h, out| {
+                    h.ask_ahead(&[(OBJECT, Mode::Shared)], out)
+                });
             }),
             Action::Timer(id) => self.act(&mut state, id, |node, step| {
-                let Some(until) = node.timers.pop_front() else { return };
-                node.tokens.with(NOW, step, |h, out| h.check_time_slice(OBJECT, until, out));
+                let Some(until) = node.timers.pop_front() else {
+                    return;
+                };
+                node.tokens
+                    .with(NOW, step, |h, out| h.check_time_slice(OBJECT, until, out));
             }),
             Action::Upgrade => Arc::make_mut(&mut state.config).level = Level::SHARING,
             Action::Done(id) => self.act(&mut state, id, |node, step| {
-                let Some(mode) = node.using.take() else { return };
+                let Some(mode) = node.using.take() else {
+                    return;
+                };
                 let generation = node.tokens.holder.generation();
-                node.tokens.with(NOW, step, |h, out| h.done(generation, OBJECT, mode, out));
+                node.tokens
+                    .with(NOW, step, |h, out| h.done(generation, OBJECT, mode, out));
             }),
             Action::Flushed(id) => self.act(&mut state, id, |node, step| {
-                let Some((object, keep, generation)) = node.flushing.pop_front() else { return };
-                match node.tokens.with(NOW, step, |h, out| h.flushed_with(generation, object, Vec::new(), out)) {
-                    Some(grant) => node.cached.iter_mut().for_each(|cached| cached.asleep = Some(grant)),
+                let Some((object, keep, generation)) = node.flushing.pop_front() else {
+                    return;
+                };
+                match node.tokens.with(NOW, step, |h, out| {
+                    h.flushed_with(generation, object, Vec::new(), out)
+                }) {
+                    Some(grant) => node
+                        .cached
+                        .iter_mut()
+                        .for_each(|cached| cached.asleep = Some(grant)),
                     None => node.cached = node.cached.filter(|_| keep.is_some()),
                 }
             }),
             Action::Deliver(from, to) => {
-                let envelope = state.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front)?;
+                let envelope = state
+                    .wires
+                    .get_mut(&(from, to))
+                    .and_then(VecDeque::pop_front)?;
                 self.act(&mut state, to, |node, step| {
                     node.tokens.receive(NOW, from, envelope, step);
                     if self.early_release && node.using.is_some() {
                         // The operation counts as finished although it still runs.
-                        let (mode, generation) = (node.using.unwrap_or(Mode::Shared), node.tokens.holder.generation());
-                        node.tokens.with(NOW, step, |h, out| h.done(generation, OBJECT, mode, out));
+                        let (mode, generation) = (
+                            node.using.unwrap_or(Mode::Shared),
+                            node.tokens.holder.generation(),
+                        );
+                        node.tokens
+                            .with(NOW, step, |h, out| h.done(generation, OBJECT, mode, out));
                     }
                 });
             }
@@ -399,16 +506,27 @@ impl Model for TokenModel {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("an exclusive operation runs alone", |_, state: &State| {
-                let alone = state.nodes.values().filter(|n| n.using == Some(Mode::Exclusive)).count();
+                let alone = state
+                    .nodes
+                    .values()
+                    .filter(|n| n.using == Some(Mode::Exclusive))
+                    .count();
                 let all = state.nodes.values().filter(|n| n.using.is_some()).count();
                 alone == 0 || all == 1
             }),
             Property::always("tokens do not contradict each other", |_, state: &State| {
-                let held: Vec<Mode> = state.nodes.values().filter_map(|n| n.tokens.holder.held(OBJECT)).collect();
+                let held: Vec<Mode> = state
+                    .nodes
+                    .values()
+                    .filter_map(|n| n.tokens.holder.held(OBJECT))
+                    .collect();
                 !held.contains(&Mode::Exclusive) || held.len() == 1
             }),
             Property::always("the cores' invariants hold", |_, state: &State| {
-                state.nodes.values().for_each(|n| n.tokens.check_invariants());
+                state
+                    .nodes
+                    .values()
+                    .for_each(|n| n.tokens.check_invariants());
                 true
             }),
             Property::always("each request is granted", |model, state: &State| {
@@ -417,23 +535,41 @@ impl Model for TokenModel {
                 let is_optional = |action: &Action| {
                     matches!(
                         action,
-                        Action::Want(..) | Action::Prefetch(_) | Action::Upgrade | Action::Die(_) | Action::Break(..)
+                        Action::Want(..)
+                            | Action::Prefetch(_)
+                            | Action::Upgrade
+                            | Action::Die(_)
+                            | Action::Break(..)
                     )
                 };
                 let quiet = actions.iter().all(is_optional);
                 !quiet || state.nodes.values().all(|n| n.waiting.is_none())
             }),
             Property::always("each block that is awake is current", |_, state: &State| {
-                state.nodes.values().filter_map(|n| n.cached).all(|cached| cached.is_current || cached.asleep.is_some())
+                state
+                    .nodes
+                    .values()
+                    .filter_map(|n| n.cached)
+                    .all(|cached| cached.is_current || cached.asleep.is_some())
             }),
-            Property::sometimes("a block wakes", |model, state: &State| state.has_woken || model.operations < 2),
-            Property::sometimes("a changed token moves whole", |_, state: &State| state.has_yielded),
-            Property::sometimes("a turn serves a further operation", |model, state: &State| {
-                state.has_overtaken || model.time_slices == SliceTimes::NONE || model.operations < 2
+            Property::sometimes("a block wakes", |model, state: &State| {
+                state.has_woken || model.operations < 2
             }),
-            Property::sometimes("operations of all nodes are served", |model, state: &State| {
-                u32::from(state.granted) >= model.nodes
+            Property::sometimes("a changed token moves whole", |_, state: &State| {
+                state.has_yielded
             }),
+            Property::sometimes(
+                "a turn serves a further operation",
+                |model, state: &State| {
+                    state.has_overtaken
+                        || model.time_slices == SliceTimes::NONE
+                        || model.operations < 2
+                },
+            ),
+            Property::sometimes(
+                "operations of all nodes are served",
+                |model, state: &State| u32::from(state.granted) >= model.nodes,
+            ),
         ]
     }
 }
@@ -450,7 +586,11 @@ mod tests {
     }
 
     fn finds(model: TokenModel, property: &'static str) -> bool {
-        let checker = model.checker().finish_when(HasDiscoveries::AnyOf([property].into())).spawn_bfs().join();
+        let checker = model
+            .checker()
+            .finish_when(HasDiscoveries::AnyOf([property].into()))
+            .spawn_bfs()
+            .join();
         checker.discovery(property).is_some()
     }
 
@@ -476,14 +616,23 @@ mod tests {
 
     #[test]
     fn the_level_can_rise_at_any_moment() {
-        let states = check(TokenModel { operations: 1, prefetches: true, is_upgrading: true, ..MODEL });
+        let states = check(TokenModel {
+            operations: 1,
+            prefetches: true,
+            is_upgrading: true,
+            ..MODEL
+        });
         eprintln!("{states} states");
         assert!(states > 1_000);
     }
 
     #[test]
     fn three_nodes_take_turns() {
-        let states = check(TokenModel { nodes: 3, operations: 1, ..MODEL });
+        let states = check(TokenModel {
+            nodes: 3,
+            operations: 1,
+            ..MODEL
+        });
         eprintln!("{states} states");
         assert!(states > 1_000);
     }
@@ -491,7 +640,11 @@ mod tests {
     #[test]
     #[ignore = "takes a while"]
     fn tokens_survive_a_broken_session() {
-        let states = check(TokenModel { breaks: 1, time_slices: SliceTimes::NONE, ..MODEL });
+        let states = check(TokenModel {
+            breaks: 1,
+            time_slices: SliceTimes::NONE,
+            ..MODEL
+        });
         eprintln!("{states} states");
         assert!(states > 1_000);
     }
@@ -507,23 +660,46 @@ mod tests {
     #[test]
     #[ignore = "long: takes more than a minute"]
     fn tokens_survive_the_death_of_a_node() {
-        let states = check(TokenModel { nodes: 3, operations: 1, deaths: 1, ..MODEL });
+        let states = check(TokenModel {
+            nodes: 3,
+            operations: 1,
+            deaths: 1,
+            ..MODEL
+        });
         eprintln!("{states} states");
         assert!(states > 1_000);
     }
 
     #[test]
     fn the_checker_finds_endless_time_slices() {
-        assert!(finds(TokenModel { endless_time_slices: true, ..MODEL }, "each request is granted"));
+        assert!(finds(
+            TokenModel {
+                endless_time_slices: true,
+                ..MODEL
+            },
+            "each request is granted"
+        ));
     }
 
     #[test]
     fn the_checker_finds_old_blocks_that_wake() {
-        assert!(finds(TokenModel { hides_changes: true, ..MODEL }, "each block that is awake is current"));
+        assert!(finds(
+            TokenModel {
+                hides_changes: true,
+                ..MODEL
+            },
+            "each block that is awake is current"
+        ));
     }
 
     #[test]
     fn the_checker_finds_tokens_given_up_early() {
-        assert!(finds(TokenModel { early_release: true, ..MODEL }, "an exclusive operation runs alone"));
+        assert!(finds(
+            TokenModel {
+                early_release: true,
+                ..MODEL
+            },
+            "an exclusive operation runs alone"
+        ));
     }
 }

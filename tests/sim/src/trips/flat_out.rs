@@ -1,7 +1,7 @@
 //! Times the calls of nodes that work flat out on the same files, at a round trip of 1 ms.
 //!
-//! The simulator's timers have steps of 1 ms. So the network, the disks, the kernels and the time slices are all slower by one
-//! factor.
+//! The simulator's timers have steps of 1 ms. So the network, the disks, the kernels and the time
+//! slices are all slower by one factor.
 
 use super::kernel::Kernel;
 use super::{ROUND_TRIP, World, disks, hand_overs, with_slowed_cluster};
@@ -27,7 +27,10 @@ impl Times {
     async fn of<T>(&self, call: impl Future<Output = fs::Result<T>>) -> fs::Result<T> {
         let began = Instant::now();
         let result = call.await;
-        let (took, mut all) = (began.elapsed().div_duration_f64(MILLISECOND), self.0.borrow_mut());
+        let (took, mut all) = (
+            began.elapsed().div_duration_f64(MILLISECOND),
+            self.0.borrow_mut(),
+        );
         let place = all.partition_point(|other| *other < took);
         all.insert(place, took);
         result
@@ -48,7 +51,11 @@ impl Times {
     #[track_caller]
     fn assert_no_stall(&self, call: &str) {
         let longest = self.0.borrow()[self.count() - 1];
-        println!("{call}: {} a second, median {:.1} ms, longest {longest:.1} ms", self.per_second(), self.median());
+        println!(
+            "{call}: {} a second, median {:.1} ms, longest {longest:.1} ms",
+            self.per_second(),
+            self.median()
+        );
         assert!(longest <= CALL_MS_MAX, "{call} has taken {longest} ms");
     }
 }
@@ -72,7 +79,10 @@ fn with_kernels(test: impl AsyncFnOnce(&World, &[Kernel; 3]) -> fs::Result<()>) 
     let solid_state = disks(25 * u64::from(SLOWDOWN), 500 * u64::from(SLOWDOWN));
     with_slowed_cluster(SLOWDOWN, solid_state, async |world, nodes| {
         nodes.iter().for_each(|fs| fs.keep_replaced());
-        let kernels = nodes.map(|fs| Kernel { fs, delay: Duration::from_micros(25) * SLOWDOWN });
+        let kernels = nodes.map(|fs| Kernel {
+            fs,
+            delay: Duration::from_micros(25) * SLOWDOWN,
+        });
         kernels[0].make("top", NewNode::Directory).await?;
         test(world, &kernels).await
     });
@@ -87,24 +97,54 @@ async fn save(kernel: &Kernel, draft: &str, path: &str, length: usize) -> fs::Re
 fn uploads_do_not_stall_a_listing() {
     with_kernels(async |_, kernels| {
         for old in 0..200 {
-            kernels[old % 2].put(&format!("top/{}.{}", old % 2, old / 2), if old < 20 { 16 << 10 } else { 0 }).await?;
+            kernels[old % 2]
+                .put(
+                    &format!("top/{}.{}", old % 2, old / 2),
+                    if old < 20 { 16 << 10 } else { 0 },
+                )
+                .await?;
         }
         kernels[1].fs.sync().await?;
         let [uploads, removals, listings, stats] = <[Times; 4]>::default();
         let upload = async |node: usize, n: usize| {
-            let (draft, path) = (format!("top/.part{node}.{n}"), format!("top/{node}.{}", n + 100));
-            uploads.of(save(&kernels[node], &draft, &path, 16 << 10)).await?;
-            removals.of(kernels[node].unlink(&format!("top/{node}.{n}"))).await
+            let (draft, path) = (
+                format!("top/.part{node}.{n}"),
+                format!("top/{node}.{}", n + 100),
+            );
+            uploads
+                .of(save(&kernels[node], &draft, &path, 16 << 10))
+                .await?;
+            removals
+                .of(kernels[node].unlink(&format!("top/{node}.{n}")))
+                .await
         };
         let watch = async |_| {
             // After this pause, the writers have the token.
             sleep(MILLISECOND * 5).await;
             let names = listings.of(kernels[2].list("top")).await?;
-            let newest = names.iter().max_by_key(|name| name[2..].parse::<usize>().ok()).expect("a name");
-            stats.of(kernels[2].stat(&format!("top/{newest}"))).await.map(drop)
+            let newest = names
+                .iter()
+                .max_by_key(|name| name[2..].parse::<usize>().ok())
+                .expect("a name");
+            stats
+                .of(kernels[2].stat(&format!("top/{newest}")))
+                .await
+                .map(drop)
         };
-        on_all(async |node| if node < 2 { repeat(async |n| upload(node, n).await).await } else { repeat(&watch).await }).await?;
-        for (call, times) in [("an upload", &uploads), ("a removal", &removals), ("a listing", &listings), ("a stat", &stats)] {
+        on_all(async |node| {
+            if node < 2 {
+                repeat(async |n| upload(node, n).await).await
+            } else {
+                repeat(&watch).await
+            }
+        })
+        .await?;
+        for (call, times) in [
+            ("an upload", &uploads),
+            ("a removal", &removals),
+            ("a listing", &listings),
+            ("a stat", &stats),
+        ] {
             times.assert_no_stall(call);
         }
         assert!(listings.median() <= 25.0 && uploads.per_second() >= 150);
@@ -117,15 +157,34 @@ fn replacing_a_file_starves_no_call() {
     with_kernels(async |world, kernels| {
         kernels[0].put("top/state", 1024).await?;
         let [saves, reads] = <[Times; 2]>::default();
-        let replace = async |node: usize| saves.of(save(&kernels[node], &format!("top/.state{node}"), "top/state", 1024)).await;
+        let replace = async |node: usize| {
+            saves
+                .of(save(
+                    &kernels[node],
+                    &format!("top/.state{node}"),
+                    "top/state",
+                    1024,
+                ))
+                .await
+        };
         let read = async |_| {
             let before = hand_overs(world, Some(2));
             let file = reads.of(kernels[2].open("top/state")).await?;
             let waits = hand_overs(world, Some(2)) - before;
             assert!(waits <= 6, "an open has waited for a token {waits} times");
-            reads.of(kernels[2].read(file, 0, 1024)).await.map(|()| kernels[2].close(file))
+            reads
+                .of(kernels[2].read(file, 0, 1024))
+                .await
+                .map(|()| kernels[2].close(file))
         };
-        on_all(async |node| if node < 2 { repeat(async |_| replace(node).await).await } else { repeat(&read).await }).await?;
+        on_all(async |node| {
+            if node < 2 {
+                repeat(async |_| replace(node).await).await
+            } else {
+                repeat(&read).await
+            }
+        })
+        .await?;
         saves.assert_no_stall("a save");
         reads.assert_no_stall("an open or a read");
         Ok(())
@@ -142,32 +201,51 @@ fn appends_do_not_stall_a_follower() {
             tails.of(kernels[2].get("top/log")).await
         };
         let append = async |node: usize| appends.of(kernels[node].write(log, At::End, 200)).await;
-        on_all(async |node| if node < 2 { repeat(async |_| append(node).await).await } else { repeat(&tail).await }).await?;
+        on_all(async |node| {
+            if node < 2 {
+                repeat(async |_| append(node).await).await
+            } else {
+                repeat(&tail).await
+            }
+        })
+        .await?;
         appends.assert_no_stall("an append");
         tails.assert_no_stall("a tail");
         Ok(())
     });
 }
 
-/// The move of a directory needs the directories above it. Other nodes hold these while they wait for those below.
+/// The move of a directory needs the directories above it. Other nodes hold these while they wait
+/// for those below.
 #[test]
 fn moves_at_two_depths_never_stall() {
     with_kernels(async |_, kernels| {
         for path in ["top/a", "top/b", "top/a/job"] {
             kernels[0].make(path, NewNode::Directory).await?;
         }
-        kernels[0].put("top/first", 0).await.and(kernels[0].put("top/second", 0).await)?;
-        let places = [["top/a/job", "top/b/job"], ["top/first", "top/a/first"], ["top/second", "top/b/second"]];
+        kernels[0]
+            .put("top/first", 0)
+            .await
+            .and(kernels[0].put("top/second", 0).await)?;
+        let places = [
+            ["top/a/job", "top/b/job"],
+            ["top/first", "top/a/first"],
+            ["top/second", "top/b/second"],
+        ];
         let moves = Times::default();
-        let step =
-            async |node: usize, n: usize| moves.of(kernels[node].rename(places[node][n % 2], places[node][1 - n % 2])).await;
+        let step = async |node: usize, n: usize| {
+            moves
+                .of(kernels[node].rename(places[node][n % 2], places[node][1 - n % 2]))
+                .await
+        };
         on_all(async |node| repeat(async |n| step(node, n).await).await).await?;
         moves.assert_no_stall("a move");
         Ok(())
     });
 }
 
-/// A removal keeps its directory while it waits for the file. So a link must not keep the file while it waits for the directory.
+/// A removal keeps its directory while it waits for the file. So a link must not keep the file
+/// while it waits for the directory.
 #[test]
 fn links_and_removals_never_stall() {
     with_kernels(async |_, kernels| {
@@ -176,8 +254,12 @@ fn links_and_removals_never_stall() {
         assert!(kernels[0].put(file, 0).await? < kernels[0].make(dir, NewNode::Directory).await?);
         let calls = Times::default();
         let step = async |node: usize| {
-            calls.of(kernels[node].link(file, &format!("{dir}/{node}"))).await?;
-            calls.of(kernels[node].unlink(&format!("{dir}/{node}"))).await
+            calls
+                .of(kernels[node].link(file, &format!("{dir}/{node}")))
+                .await?;
+            calls
+                .of(kernels[node].unlink(&format!("{dir}/{node}")))
+                .await
         };
         on_all(async |node| repeat(async |_| step(node).await).await).await?;
         calls.assert_no_stall("a link or a removal");
@@ -185,7 +267,8 @@ fn links_and_removals_never_stall() {
     });
 }
 
-/// Each node delivers a message as to a maildir. It then claims any message, reads it and removes it.
+/// Each node delivers a message as to a maildir. It then claims any message, reads it and removes
+/// it.
 #[test]
 fn workers_share_a_queue() {
     with_kernels(async |world, kernels| {
@@ -194,13 +277,20 @@ fn workers_share_a_queue() {
         }
         let deliver = async |node: usize, n: usize| {
             let (kernel, draft) = (&kernels[node], format!("top/tmp/{node}.{n}"));
-            kernel.fs.fsync(kernel.put(&draft, 2048).await?, false).await?;
+            kernel
+                .fs
+                .fsync(kernel.put(&draft, 2048).await?, false)
+                .await?;
             kernel.rename(&draft, &format!("top/new/{node}.{n}")).await
         };
         for n in 0..30 {
             deliver(n % 3, 1000 + n).await?;
         }
-        let (jobs, rng, candidates) = (Times::default(), RefCell::new(Rng::new(1)), <[RefCell<Vec<String>>; 3]>::default());
+        let (jobs, rng, candidates) = (
+            Times::default(),
+            RefCell::new(Rng::new(1)),
+            <[RefCell<Vec<String>>; 3]>::default(),
+        );
         let take = async |node: usize| loop {
             if candidates[node].borrow().is_empty() {
                 let mut names = kernels[node].list("top/new").await?;
@@ -210,27 +300,46 @@ fn workers_share_a_queue() {
             }
             let name = candidates[node].borrow_mut().pop().expect("a message");
             let claimed = format!("top/cur/{name}");
-            match kernels[node].rename(&format!("top/new/{name}"), &claimed).await {
+            match kernels[node]
+                .rename(&format!("top/new/{name}"), &claimed)
+                .await
+            {
                 Err(fs::FsError::NotFound) => {}
-                renamed => return renamed.and(kernels[node].get(&claimed).await).and(kernels[node].unlink(&claimed).await),
+                renamed => {
+                    return renamed
+                        .and(kernels[node].get(&claimed).await)
+                        .and(kernels[node].unlink(&claimed).await);
+                }
             }
         };
         let before = hand_overs(world, None);
-        let job = async |node, n| jobs.of(async { deliver(node, n).await.and(take(node).await) }).await;
+        let job = async |node, n| {
+            jobs.of(async { deliver(node, n).await.and(take(node).await) })
+                .await
+        };
         on_all(async |node| repeat(async |n| job(node, n).await).await).await?;
         let each = (hand_overs(world, None) - before) as f64 / jobs.count() as f64;
-        println!("{each:.1} hand-overs for a job, {} jobs a second", jobs.per_second());
+        println!(
+            "{each:.1} hand-overs for a job, {} jobs a second",
+            jobs.per_second()
+        );
         assert!(each <= 6.0, "{each} hand-overs for a job");
         Ok(())
     });
 }
 
-/// As in mdtest, all nodes create files. Each then looks at one neighbour's files, and removes the other's.
+/// As in mdtest, all nodes create files. Each then looks at one neighbour's files, and removes the
+/// other's.
 #[test]
 fn writers_share_a_directory_evenly() {
     with_kernels(async |_, kernels| {
         let ([stats, removals], creates) = (<[Times; 2]>::default(), <[Times; 3]>::default());
-        let create = async |node: usize, n| creates[node].of(kernels[node].put(&format!("top/{node}.{n}"), 0)).await.map(drop);
+        let create = async |node: usize, n| {
+            creates[node]
+                .of(kernels[node].put(&format!("top/{node}.{n}"), 0))
+                .await
+                .map(drop)
+        };
         on_all(async |node| repeat(async |n| create(node, n).await).await).await?;
         let some_of = |node: usize| (0..30).map(move |n| format!("top/{}.{n}", node % 3));
         on_all(async |node| {
@@ -243,7 +352,9 @@ fn writers_share_a_directory_evenly() {
             Ok(())
         })
         .await?;
-        creates.iter().for_each(|times| times.assert_no_stall("a create"));
+        creates
+            .iter()
+            .for_each(|times| times.assert_no_stall("a create"));
         stats.assert_no_stall("a stat");
         removals.assert_no_stall("a removal");
         assert!(creates.iter().all(|times| times.per_second() >= 800));
@@ -251,7 +362,8 @@ fn writers_share_a_directory_evenly() {
     });
 }
 
-/// All nodes read and write pages of one file at random, and three calls in ten are writes. Each node has read the file before.
+/// All nodes read and write pages of one file at random, and three calls in ten are writes. Each
+/// node has read the file before.
 #[test]
 fn nodes_read_only_changed_pages_again() {
     const PAGES: u64 = 512;
@@ -264,7 +376,11 @@ fn nodes_read_only_changed_pages_again() {
         let call = async |kernel: &Kernel| {
             let at = rng.borrow_mut().below(PAGES) * 4096;
             let is_write = rng.borrow_mut().percent(30);
-            if is_write { kernel.write(file, At::Offset(at), 4096).await } else { kernel.read(file, at, 4096).await }
+            if is_write {
+                kernel.write(file, At::Offset(at), 4096).await
+            } else {
+                kernel.read(file, at, 4096).await
+            }
         };
         let before = world.taps.lock().fetches;
         on_all(async |node| repeat(async |_| calls.of(call(&kernels[node])).await).await).await?;

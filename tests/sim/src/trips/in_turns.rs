@@ -1,4 +1,5 @@
-//! Counts what a call costs just after another node's change. Three nodes take turns, and nothing else runs.
+//! Counts what a call costs just after another node's change. Three nodes take turns, and nothing
+//! else runs.
 
 use super::kernel::Kernel;
 use super::{Fs, ROUND_TRIP, World, disks, hand_overs, with_cluster, with_slowed_cluster};
@@ -12,7 +13,10 @@ use tokio::time::Instant;
 const CALLS: usize = 9;
 
 async fn with_directories(nodes: [Fs; 3]) -> fs::Result<[Kernel; 3]> {
-    let kernels = nodes.map(|fs| Kernel { fs, delay: Duration::ZERO });
+    let kernels = nodes.map(|fs| Kernel {
+        fs,
+        delay: Duration::ZERO,
+    });
     for dir in ["top", "top/names", "top/tmp", "top/new", "top/cur"] {
         kernels[0].make(dir, NewNode::Directory).await?;
     }
@@ -22,7 +26,8 @@ async fn with_directories(nodes: [Fs; 3]) -> fs::Result<[Kernel; 3]> {
     Ok(kernels)
 }
 
-/// The mean number of round trips of a call. The step before it runs on another node. Both get their node, and a number.
+/// The mean number of round trips of a call. The step before it runs on another node. Both get
+/// their node, and a number.
 async fn trips(
     before: impl AsyncFn(usize, usize) -> fs::Result<()>,
     call: impl AsyncFn(usize, usize) -> fs::Result<()>,
@@ -32,7 +37,11 @@ async fn trips(
         before((2 * n + 2) % 3, n).await?;
         let began = Instant::now();
         call(2 * n % 3, n).await?;
-        took += if n < CALLS { Duration::ZERO } else { began.elapsed() };
+        took += if n < CALLS {
+            Duration::ZERO
+        } else {
+            began.elapsed()
+        };
     }
     Ok(took.div_duration_f64(ROUND_TRIP) / CALLS as f64)
 }
@@ -41,9 +50,22 @@ async fn trips(
 async fn session(world: &World, kernels: &[Kernel], node: usize) -> fs::Result<()> {
     let (kernel, (locks, _)) = (&kernels[node], world.node(node).expect("a node").locks());
     let file = kernel.open("top/session").await?;
-    let target = LockTarget { object: file.object(), space: LockSpace::Flock };
+    let target = LockTarget {
+        object: file.object(),
+        space: LockSpace::Flock,
+    };
     let never = Box::pin(std::future::pending());
-    locks.lock(target, 1, LockRange::ALL, LockKind::Write, 1, Wait::Forever, never).await?;
+    locks
+        .lock(
+            target,
+            1,
+            LockRange::ALL,
+            LockKind::Write,
+            1,
+            Wait::Forever,
+            never,
+        )
+        .await?;
     kernel.read(file, 0, 600).await?;
     kernel.write(file, At::Offset(0), 600).await?;
     kernel.close(file);
@@ -57,8 +79,13 @@ fn each_token_of_a_call_moves_once() {
         let kernels = with_directories(nodes).await?;
         kernels[2].put("top/session", 600).await?;
         let nothing = async |_, _| Ok(());
-        let put = async |node: usize, path: String, length| kernels[node].put(&path, length).await.map(drop);
-        let create = trips(nothing, async |node, n| put(node, format!("top/names/c{n}"), 0).await).await?;
+        let put = async |node: usize, path: String, length| {
+            kernels[node].put(&path, length).await.map(drop)
+        };
+        let create = trips(nothing, async |node, n| {
+            put(node, format!("top/names/c{n}"), 0).await
+        })
+        .await?;
         let unlink = trips(
             async |node, n| put(node, format!("top/names/u{n}"), 16 << 10).await,
             async |node, n| kernels[node].unlink(&format!("top/names/u{n}")).await,
@@ -66,18 +93,31 @@ fn each_token_of_a_call_moves_once() {
         let unlink = unlink.await?;
         let claim = trips(
             async |node, n| put(node, format!("top/new/{n}"), 16 << 10).await,
-            async |node, n| kernels[node].rename(&format!("top/new/{n}"), &format!("top/cur/{n}")).await,
+            async |node, n| {
+                kernels[node]
+                    .rename(&format!("top/new/{n}"), &format!("top/cur/{n}"))
+                    .await
+            },
         );
         let claim = claim.await?;
-        let session = trips(nothing, async |node, _| session(world, &kernels, node).await).await?;
-        let all = format!("create {create:.2}, unlink {unlink:.2}, claim {claim:.2}, session {session:.2}");
+        let session = trips(nothing, async |node, _| {
+            session(world, &kernels, node).await
+        })
+        .await?;
+        let all = format!(
+            "create {create:.2}, unlink {unlink:.2}, claim {claim:.2}, session {session:.2}"
+        );
         println!("{all}");
-        assert!(create <= 3.2 && unlink <= 4.1 && claim <= 6.4 && session <= 3.2, "{all}");
+        assert!(
+            create <= 3.2 && unlink <= 4.1 && claim <= 6.4 && session <= 3.2,
+            "{all}"
+        );
         Ok(())
     });
 }
 
-/// A job delivers a message as to a maildir. It then claims the oldest one, which another node has delivered, reads it and removes it.
+/// A job delivers a message as to a maildir. It then claims the oldest one, which another node has
+/// delivered, reads it and removes it.
 #[test]
 fn a_queue_takes_six_hand_overs() {
     with_cluster(async |world, nodes| {
@@ -85,9 +125,20 @@ fn a_queue_takes_six_hand_overs() {
         kernels[2].put("top/new/0", 2048).await?;
         let mut before = 0;
         for n in 0..2 * CALLS {
-            before = if n == CALLS { hand_overs(world, None) } else { before };
-            let (kernel, draft, claimed) = (&kernels[n % 3], format!("top/tmp/{n}"), format!("top/cur/{n}"));
-            kernel.fs.fsync(kernel.put(&draft, 2048).await?, false).await?;
+            before = if n == CALLS {
+                hand_overs(world, None)
+            } else {
+                before
+            };
+            let (kernel, draft, claimed) = (
+                &kernels[n % 3],
+                format!("top/tmp/{n}"),
+                format!("top/cur/{n}"),
+            );
+            kernel
+                .fs
+                .fsync(kernel.put(&draft, 2048).await?, false)
+                .await?;
             kernel.rename(&draft, &format!("top/new/{}", n + 1)).await?;
             assert_eq!(kernel.list("top/new").await?.len(), 2);
             kernel.rename(&format!("top/new/{n}"), &claimed).await?;

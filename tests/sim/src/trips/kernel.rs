@@ -1,4 +1,5 @@
-//! Turns the system calls of a program into the requests that Linux sends for them, if it has nothing cached.
+//! Turns the system calls of a program into the requests that Linux sends for them, if it has
+//! nothing cached.
 
 use super::Fs;
 use fs::ops::data::{At, Payload};
@@ -56,12 +57,20 @@ impl Kernel {
         let (dir, name) = self.walk(path).await?;
         assert_eq!(self.find(dir, name).await?, None);
         self.check_permissions(dir).await?;
-        Ok(self.request(self.fs.make(&Caller::default(), dir, name.as_bytes(), new, 0o755)).await?.ino)
+        Ok(self
+            .request(
+                self.fs
+                    .make(&Caller::default(), dir, name.as_bytes(), new, 0o755),
+            )
+            .await?
+            .ino)
     }
 
     pub(super) async fn open(&self, path: &str) -> Result<Ino> {
         let ino = self.stat(path).await?;
-        self.request(self.fs.open(ino, OpenFlags::default())).await.and(Ok(ino))
+        self.request(self.fs.open(ino, OpenFlags::default()))
+            .await
+            .and(Ok(ino))
     }
 
     /// The program does not wait for this request.
@@ -71,11 +80,18 @@ impl Kernel {
     }
 
     pub(super) async fn read(&self, file: Ino, offset: u64, length: u32) -> Result<()> {
-        self.request(self.fs.read(file, offset, length)).await.map(drop)
+        self.request(self.fs.read(file, offset, length))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn write(&self, file: Ino, at: At, length: usize) -> Result<()> {
-        self.request(self.fs.write(file, at, Payload::new(0, &vec![1; length]), false)).await.map(drop)
+        self.request(
+            self.fs
+                .write(file, at, Payload::new(0, &vec![1; length]), false),
+        )
+        .await
+        .map(drop)
     }
 
     /// Creates a file with contents.
@@ -92,21 +108,26 @@ impl Kernel {
     /// Reads a small file.
     pub(super) async fn get(&self, path: &str) -> Result<()> {
         let file = self.open(path).await?;
-        self.read(file, 0, 64 << 10).await.map(|()| self.close(file))
+        self.read(file, 0, 64 << 10)
+            .await
+            .map(|()| self.close(file))
     }
 
     pub(super) async fn unlink(&self, path: &str) -> Result<()> {
         let (dir, name) = self.walk(path).await?;
         self.find(dir, name).await?.ok_or(FsError::NotFound)?;
         self.check_permissions(dir).await?;
-        self.request(self.fs.unlink(&Caller::default(), dir, name.as_bytes())).await
+        self.request(self.fs.unlink(&Caller::default(), dir, name.as_bytes()))
+            .await
     }
 
     pub(super) async fn link(&self, from: &str, to: &str) -> Result<()> {
         let (file, (dir, name)) = (self.stat(from).await?, self.walk(to).await?);
         self.find(dir, name).await?;
         self.check_permissions(dir).await?;
-        self.request(self.fs.link(file, dir, name.as_bytes())).await.map(drop)
+        self.request(self.fs.link(file, dir, name.as_bytes()))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -116,24 +137,41 @@ impl Kernel {
         self.check_permissions(dir).await?;
         self.check_permissions(new_dir).await?;
         let (caller, flags) = (Caller::default(), RenameFlags::Replace);
-        self.request(self.fs.rename(&caller, dir, name.as_bytes(), new_dir, new_name.as_bytes(), flags)).await
+        self.request(self.fs.rename(
+            &caller,
+            dir,
+            name.as_bytes(),
+            new_dir,
+            new_name.as_bytes(),
+            flags,
+        ))
+        .await
     }
 
     /// The names in a directory, without its dots.
     pub(super) async fn list(&self, path: &str) -> Result<Vec<String>> {
         let (dir, mut entries) = (self.open(path).await?, Vec::<DirEntry>::new());
-        for (detail, most) in std::iter::once((Detail::AtHand, LISTED[0])).chain(std::iter::repeat((Detail::Names, LISTED[1]))) {
-            let (cookie, before) = (entries.last().map_or(0, |last| last.next_cookie), entries.len());
+        for (detail, most) in std::iter::once((Detail::AtHand, LISTED[0]))
+            .chain(std::iter::repeat((Detail::Names, LISTED[1])))
+        {
+            let (cookie, before) = (
+                entries.last().map_or(0, |last| last.next_cookie),
+                entries.len(),
+            );
             let mut sink = |entry| {
                 entries.push(entry);
                 entries.len() < before + most
             };
-            self.request(self.fs.read_directory(dir, cookie, &mut sink, detail)).await?;
+            self.request(self.fs.read_directory(dir, cookie, &mut sink, detail))
+                .await?;
             if entries.len() == before {
                 break;
             }
         }
         self.close(dir);
-        Ok(entries[2..].iter().map(|entry| String::from_utf8_lossy(&entry.name).into_owned()).collect())
+        Ok(entries[2..]
+            .iter()
+            .map(|entry| String::from_utf8_lossy(&entry.name).into_owned())
+            .collect())
     }
 }

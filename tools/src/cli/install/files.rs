@@ -1,4 +1,5 @@
-//! The files of an installation. `pulsar install`, `pulsar uninstall` and the packages all use this one list.
+//! The files of an installation. `pulsar install`, `pulsar uninstall` and the packages all use this
+//! one list.
 
 use crate::cli::{help, other_programs};
 use clap::Command;
@@ -37,28 +38,72 @@ pub(super) enum Contents {
 pub(super) fn all(packaged: bool) -> Vec<(String, Contents)> {
     let others = other_programs();
     let mut files = vec![("usr/sbin/pulsar".into(), Contents::Program)];
-    files.extend(others.iter().map(|command| (format!("usr/sbin/{}", command.get_name()), Contents::Link)));
+    files.extend(
+        others
+            .iter()
+            .map(|command| (format!("usr/sbin/{}", command.get_name()), Contents::Link)),
+    );
     files.extend([
         ("usr/bin/pulsar".into(), Contents::UserLink),
-        (if packaged { PACKAGED_UNIT } else { "etc/systemd/system/pulsard.service" }.into(), Contents::Unit),
-        (format!("{}/systemd/system/{}", if packaged { "usr/lib" } else { "etc" }, daemon::volumes::UNIT), Contents::DriverUnit),
+        (
+            if packaged {
+                PACKAGED_UNIT
+            } else {
+                "etc/systemd/system/pulsard.service"
+            }
+            .into(),
+            Contents::Unit,
+        ),
+        (
+            format!(
+                "{}/systemd/system/{}",
+                if packaged { "usr/lib" } else { "etc" },
+                daemon::volumes::UNIT
+            ),
+            Contents::DriverUnit,
+        ),
         ("etc/logrotate.d/pulsarfs".into(), Contents::Rotation),
-        ("etc/needrestart/conf.d/pulsarfs.conf".into(), Contents::Needrestart),
-        ("usr/share/doc/pulsarfs/pulsar.toml".into(), Contents::Example),
-        ("usr/share/bash-completion/completions/pulsar".into(), Contents::Completions(Shell::Bash)),
-        ("usr/share/zsh/vendor-completions/_pulsar".into(), Contents::Completions(Shell::Zsh)),
-        ("usr/share/fish/vendor_completions.d/pulsar.fish".into(), Contents::Completions(Shell::Fish)),
+        (
+            "etc/needrestart/conf.d/pulsarfs.conf".into(),
+            Contents::Needrestart,
+        ),
+        (
+            "usr/share/doc/pulsarfs/pulsar.toml".into(),
+            Contents::Example,
+        ),
+        (
+            "usr/share/bash-completion/completions/pulsar".into(),
+            Contents::Completions(Shell::Bash),
+        ),
+        (
+            "usr/share/zsh/vendor-completions/_pulsar".into(),
+            Contents::Completions(Shell::Zsh),
+        ),
+        (
+            "usr/share/fish/vendor_completions.d/pulsar.fish".into(),
+            Contents::Completions(Shell::Fish),
+        ),
     ]);
-    let helpers = crate::cli::umount::NAMES.into_iter().chain(crate::cli::mount::KERNEL_NAMES);
+    let helpers = crate::cli::umount::NAMES
+        .into_iter()
+        .chain(crate::cli::mount::KERNEL_NAMES);
     files.extend(helpers.map(|name| (format!("usr/sbin/{name}"), Contents::Link)));
     let mut commands = Vec::from(others);
     commands.push(help::command());
     while let Some(mut command) = commands.pop() {
         // This gives the subcommands their full names, such as pulsar-disk-add.
         command.build();
-        commands.extend(command.get_subcommands().filter(|below| !below.is_hide_set()).cloned());
+        commands.extend(
+            command
+                .get_subcommands()
+                .filter(|below| !below.is_hide_set())
+                .cloned(),
+        );
         let name = command.get_display_name().unwrap_or(command.get_name());
-        files.push((format!("usr/share/man/man8/{name}.8"), Contents::Manual(Box::new(command))));
+        files.push((
+            format!("usr/share/man/man8/{name}.8"),
+            Contents::Manual(Box::new(command)),
+        ));
     }
     files
 }
@@ -79,10 +124,13 @@ impl Contents {
         }
     }
 
-    /// Whether something else is at the path, and must stay. That is another program of the same name, or this program itself
-    /// where `bin` and `sbin` are one directory.
+    /// Whether something else is at the path, and must stay. That is another program of the same
+    /// name, or this program itself where `bin` and `sbin` are one directory.
     pub(super) fn is_taken(&self, path: &Path) -> bool {
-        let is_ours = || path.read_link().is_ok_and(|target| target == Path::new(PROGRAM_FROM_BIN));
+        let is_ours = || {
+            path.read_link()
+                .is_ok_and(|target| target == Path::new(PROGRAM_FROM_BIN))
+        };
         matches!(self, Contents::UserLink) && path.symlink_metadata().is_ok() && !is_ours()
     }
 
@@ -91,7 +139,9 @@ impl Contents {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let new = path.with_file_name(".pulsar.new");
         let _ = fs::remove_file(&new);
-        self.create(&new).and_then(|()| fs::rename(&new, path)).inspect_err(|_| drop(fs::remove_file(&new)))
+        self.create(&new)
+            .and_then(|()| fs::rename(&new, path))
+            .inspect_err(|_| drop(fs::remove_file(&new)))
     }
 
     fn create(&self, path: &Path) -> io::Result<()> {
@@ -114,7 +164,8 @@ impl Contents {
             }
             Contents::Manual(command) => {
                 let page = clap_mangen::Man::new(Command::clone(command)).section("8");
-                page.source(concat!("Pulsar ", env!("CARGO_PKG_VERSION"))).render(&mut fs::File::create(path)?)
+                page.source(concat!("Pulsar ", env!("CARGO_PKG_VERSION")))
+                    .render(&mut fs::File::create(path)?)
             }
         }
     }
@@ -127,6 +178,9 @@ mod tests {
     #[test]
     fn example_settings_show_the_defaults() {
         let parse = |text| toml::from_str::<Settings>(text).unwrap();
-        assert_eq!(parse(super::EXAMPLE), parse("name = 'a'\nlisten = '10.0.0.1:7440'"));
+        assert_eq!(
+            parse(super::EXAMPLE),
+            parse("name = 'a'\nlisten = '10.0.0.1:7440'")
+        );
     }
 }

@@ -23,7 +23,8 @@ pub(super) struct InstallArgs {
     /// Only show which files would change
     #[arg(long)]
     dry_run: bool,
-    /// Act for a package: install uses its layout, and uninstall leaves the files to the package manager
+    /// Act for a package: install uses its layout, and uninstall leaves the files to the package
+    /// manager
     #[arg(long, hide = true)]
     package: bool,
     /// Leave the daemon running, because the machine's policy forbids packages to stop it
@@ -51,7 +52,12 @@ impl InstallArgs {
     }
 
     fn systemctl(&self, line: &str) {
-        let succeeds = || Command::new("systemctl").args(line.split(' ')).status().is_ok_and(|status| status.success());
+        let succeeds = || {
+            Command::new("systemctl")
+                .args(line.split(' '))
+                .status()
+                .is_ok_and(|status| status.success())
+        };
         if self.is_live() && Path::new("/run/systemd/system").exists() && !succeeds() {
             say!("'systemctl {line}' failed; run it again later");
         }
@@ -80,19 +86,29 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
             say!("would write {}: {}", path.display(), contents.description());
             continue;
         }
-        contents.write(&path).context(|| format!("cannot write {}", path.display()))?;
+        contents
+            .write(&path)
+            .context(|| format!("cannot write {}", path.display()))?;
         if !matches!(contents, Contents::Manual(_)) || path.ends_with("pulsar.8") {
             say!("{}: {}", path.display(), contents.description());
         }
     }
     args.systemctl("daemon-reload");
-    let node = Settings::load(Path::new(CONFIG_FILE)).ok().filter(|_| args.is_live());
+    let node = Settings::load(Path::new(CONFIG_FILE))
+        .ok()
+        .filter(|_| args.is_live());
     match node.as_ref().map(process::daemon_of) {
         Some(Some(_)) => say!("\npulsard still runs the previous program. Next:  pulsar restart"),
-        Some(None) => say!("\nThis machine is a node already. Next:  systemctl enable --now pulsard   (or: pulsar start)"),
+        Some(None) => say!(
+            "\nThis machine is a node already. Next:  systemctl enable --now pulsard   (or: \
+             pulsar start)"
+        ),
         None if args.dry_run => {}
         None => {
-            say!("\nNext, on the first machine:  pulsar init --disk /dev/sdX --start   (it prints the command for the others)");
+            say!(
+                "\nNext, on the first machine:  pulsar init --disk /dev/sdX --start   (it prints \
+                 the command for the others)"
+            );
         }
     }
     Ok(0)
@@ -100,16 +116,26 @@ pub(super) fn run(args: &InstallArgs) -> Outcome<u8> {
 
 pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     args.check("apt remove pulsarfs, or dnf remove pulsarfs")?;
-    let files = files::all(args.package).into_iter().map(|(path, contents)| (args.root.join(path), contents));
-    let paths = files.filter(|(path, contents)| !contents.is_taken(path)).map(|(path, _)| path);
+    let files = files::all(args.package)
+        .into_iter()
+        .map(|(path, contents)| (args.root.join(path), contents));
+    let paths = files
+        .filter(|(path, contents)| !contents.is_taken(path))
+        .map(|(path, _)| path);
     // The program goes last, so that the user can repeat a command that failed.
-    let paths: Vec<PathBuf> = paths.rev().filter(|path| path.symlink_metadata().is_ok()).collect();
+    let paths: Vec<PathBuf> = paths
+        .rev()
+        .filter(|path| path.symlink_metadata().is_ok())
+        .collect();
     if paths.is_empty() {
         say!("Pulsar is not installed below {}", args.root.display());
         return Ok(0);
     }
     if args.dry_run {
-        guards(&args.root, None).iter().chain(&paths).for_each(|path| say!("would remove {}", path.display()));
+        guards(&args.root, None)
+            .iter()
+            .chain(&paths)
+            .for_each(|path| say!("would remove {}", path.display()));
         updatedb::set(&args.root, false, true);
         return Ok(0);
     }
@@ -120,7 +146,12 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
     for path in guards(&args.root, None) {
         remove_guard(&path).context(|| format!("cannot remove {}", path.display()))?;
     }
-    if args.root.join("etc/systemd/system/multi-user.target.wants").join(volumes::UNIT).is_symlink() {
+    if args
+        .root
+        .join("etc/systemd/system/multi-user.target.wants")
+        .join(volumes::UNIT)
+        .is_symlink()
+    {
         args.systemctl(&format!("disable --quiet {}", volumes::UNIT));
     }
     if !args.package {
@@ -128,7 +159,10 @@ pub(super) fn uninstall(args: &InstallArgs) -> Outcome<u8> {
         for path in &paths {
             std::fs::remove_file(path).context(|| format!("cannot remove {}", path.display()))?;
             // The installation may have created these directories. Only empty ones go.
-            let mut dirs = path.ancestors().skip(1).take_while(|dir| dir.starts_with(args.root.join("usr/share")));
+            let mut dirs = path
+                .ancestors()
+                .skip(1)
+                .take_while(|dir| dir.starts_with(args.root.join("usr/share")));
             let _ = dirs.try_for_each(std::fs::remove_dir);
         }
         args.systemctl("daemon-reload");
@@ -157,7 +191,14 @@ fn stop_node(args: &InstallArgs) -> Outcome<()> {
         args.systemctl(&format!("stop {}", volumes::UNIT));
         driver.end()?;
     }
-    say!("Node {} has stopped. It keeps its disks, {CONFIG_FILE} and {}.", settings.name, settings.state_dir.display());
-    say!("If it will not come back, run 'pulsar node remove {}' on another node.", settings.name);
+    say!(
+        "Node {} has stopped. It keeps its disks, {CONFIG_FILE} and {}.",
+        settings.name,
+        settings.state_dir.display()
+    );
+    say!(
+        "If it will not come back, run 'pulsar node remove {}' on another node.",
+        settings.name
+    );
     Ok(())
 }

@@ -28,14 +28,19 @@ pub(in crate::cli) struct ScheduleArgs {
     /// The same for months
     #[arg(long, value_name = "N")]
     monthly: Option<u16>,
-    /// Begin days, weeks and months at this time: 02:30 in this machine's zone, or '02:30 Europe/Berlin' [default: as before, at first '00:00 UTC']
+    /// Begin days, weeks and months at this time: 02:30 in this machine's zone, or '02:30
+    /// Europe/Berlin' [default: as before, at first '00:00 UTC']
     #[arg(long, value_name = "TIME", value_parser = time_of_day::parse)]
     at: Option<TimeOfDay>,
     /// Below 5 % of free space, delete old scheduled snapshots if that ends the lack
     #[arg(long)]
     delete_when_full: bool,
     /// Below 5 % of free space, only take no snapshots. A new schedule does this
-    #[arg(long, alias = "no-delete-when-full", conflicts_with = "delete_when_full")]
+    #[arg(
+        long,
+        alias = "no-delete-when-full",
+        conflicts_with = "delete_when_full"
+    )]
     keep_when_full: bool,
     /// Pause the schedule. Its numbers and its snapshots stay
     #[arg(long, conflicts_with_all = ["hourly", "daily", "weekly", "monthly", "at", "delete_when_full", "keep_when_full", "on", "dry_run"])]
@@ -43,7 +48,8 @@ pub(in crate::cli) struct ScheduleArgs {
     /// End the pause. Any other change does that too
     #[arg(long)]
     on: bool,
-    /// Do not ask before the change deletes snapshots. Without a terminal, such a change needs this option
+    /// Do not ask before the change deletes snapshots. Without a terminal, such a change needs this
+    /// option
     #[arg(short, long)]
     yes: bool,
     /// Only name the snapshots that the change would delete
@@ -64,22 +70,41 @@ impl ScheduleArgs {
             daily: self.daily.unwrap_or(old.daily),
             weekly: self.weekly.unwrap_or(old.weekly),
             monthly: self.monthly.unwrap_or(old.monthly),
-            deletes_when_full: self.delete_when_full || old.deletes_when_full && !self.keep_when_full,
+            deletes_when_full: self.delete_when_full
+                || old.deletes_when_full && !self.keep_when_full,
         };
-        Periods { schedule, at: self.at.clone().unwrap_or(at) }
+        Periods {
+            schedule,
+            at: self.at.clone().unwrap_or(at),
+        }
     }
 }
 
 /// The schedule, even if it is paused.
 fn present(list: &SnapshotList) -> Option<Periods> {
-    Some(Periods { schedule: list.schedule.or(list.paused_schedule)?, at: list.at.clone().unwrap_or_default() })
+    Some(Periods {
+        schedule: list.schedule.or(list.paused_schedule)?,
+        at: list.at.clone().unwrap_or_default(),
+    })
 }
 
 /// The names of the snapshots that a change would delete. Running work only delays that.
 fn doomed<'a>(list: &'a SnapshotList, new: &Periods, now: u64) -> Vec<&'a str> {
-    let own = || (0..).map(SnapshotPoint).zip(&list.snapshots).filter(|(_, snapshot)| snapshot.is_scheduled);
-    let cost = new.cost(present(list).as_ref(), &Vec::from_iter(own().map(|(number, own)| (number, own.taken))), now);
-    own().filter(|(number, own)| cost.contains(number) && own.holds.is_empty()).map(|(_, own)| own.name.as_str()).collect()
+    let own = || {
+        (0..)
+            .map(SnapshotPoint)
+            .zip(&list.snapshots)
+            .filter(|(_, snapshot)| snapshot.is_scheduled)
+    };
+    let cost = new.cost(
+        present(list).as_ref(),
+        &Vec::from_iter(own().map(|(number, own)| (number, own.taken))),
+        now,
+    );
+    own()
+        .filter(|(number, own)| cost.contains(number) && own.holds.is_empty())
+        .map(|(_, own)| own.name.as_str())
+        .collect()
 }
 
 pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
@@ -88,15 +113,30 @@ pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
     }
     let list = list(place, args.fs.clone(), false)?;
     if !args.changes_anything() {
-        say!("{}", describe(&list).unwrap_or_else(|| "no schedule".into()));
+        say!(
+            "{}",
+            describe(&list).unwrap_or_else(|| "no schedule".into())
+        );
         return Ok(());
     }
     let new = args.change(present(&list).unwrap_or_default());
-    if (Schedule { deletes_when_full: false, ..new.schedule }) == Schedule::default() {
-        bail!("a schedule must keep some snapshots; give a number, as in --daily 14, or pause it with --off");
+    if (Schedule {
+        deletes_when_full: false,
+        ..new.schedule
+    }) == Schedule::default()
+    {
+        bail!(
+            "a schedule must keep some snapshots; give a number, as in --daily 14, or pause it \
+             with --off"
+        );
     }
     let doomed = doomed(&list, &new, unix_seconds());
-    let consequence = format!("deletes {} of the snapshots of {}:\n  {}", doomed.len(), args.fs, doomed.join("\n  "));
+    let consequence = format!(
+        "deletes {} of the snapshots of {}:\n  {}",
+        doomed.len(),
+        args.fs,
+        doomed.join("\n  ")
+    );
     match (doomed.is_empty(), args.dry_run || args.yes) {
         (true, _) if args.dry_run => say!("this change deletes no snapshot"),
         (true, _) => {}
@@ -104,7 +144,9 @@ pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
         (false, false) if std::io::stdin().is_terminal() => {
             leave::confirm(&format!("This change {consequence}\nThat is final."))?
         }
-        (false, false) => bail!("this change {consequence}\nnothing was changed; add --yes to confirm"),
+        (false, false) => {
+            bail!("this change {consequence}\nnothing was changed; add --yes to confirm")
+        }
     }
     match args.at {
         _ if args.dry_run => Ok(()),
@@ -115,12 +157,36 @@ pub(super) fn run(place: &Place, args: ScheduleArgs) -> Outcome<()> {
 
 /// The schedule as the options that set it.
 pub(super) fn describe(list: &SnapshotList) -> Option<String> {
-    let Schedule { hourly, daily, weekly, monthly, deletes_when_full } = present(list)?.schedule;
-    let periods = [("hourly", hourly), ("daily", daily), ("weekly", weekly), ("monthly", monthly)];
-    let periods = periods.into_iter().filter(|(_, kept)| *kept > 0).map(|(period, kept)| format!("--{period} {kept}"));
-    let others = [list.at.as_ref().map(|at| format!("--at '{at}'")), deletes_when_full.then(|| "--delete-when-full".into())];
-    let state = if list.schedule.is_some() { "schedule" } else { "paused schedule" };
-    Some(format!("{state}: {}", Vec::from_iter(periods.chain(others.into_iter().flatten())).join(" ")))
+    let Schedule {
+        hourly,
+        daily,
+        weekly,
+        monthly,
+        deletes_when_full,
+    } = present(list)?.schedule;
+    let periods = [
+        ("hourly", hourly),
+        ("daily", daily),
+        ("weekly", weekly),
+        ("monthly", monthly),
+    ];
+    let periods = periods
+        .into_iter()
+        .filter(|(_, kept)| *kept > 0)
+        .map(|(period, kept)| format!("--{period} {kept}"));
+    let others = [
+        list.at.as_ref().map(|at| format!("--at '{at}'")),
+        deletes_when_full.then(|| "--delete-when-full".into()),
+    ];
+    let state = if list.schedule.is_some() {
+        "schedule"
+    } else {
+        "paused schedule"
+    };
+    Some(format!(
+        "{state}: {}",
+        Vec::from_iter(periods.chain(others.into_iter().flatten())).join(" ")
+    ))
 }
 
 #[cfg(test)]
@@ -130,23 +196,65 @@ mod tests {
 
     #[test]
     fn an_omitted_option_keeps_its_value() {
-        let old = Schedule { hourly: 24, daily: 14, weekly: 0, monthly: 6, deletes_when_full: true };
-        let paused = SnapshotList { paused_schedule: Some(old), ..SnapshotList::default() };
+        let old = Schedule {
+            hourly: 24,
+            daily: 14,
+            weekly: 0,
+            monthly: 6,
+            deletes_when_full: true,
+        };
+        let paused = SnapshotList {
+            paused_schedule: Some(old),
+            ..SnapshotList::default()
+        };
         let changed = |args: ScheduleArgs| args.change(present(&paused).unwrap()).schedule;
-        let args = ScheduleArgs { hourly: Some(48), daily: Some(0), ..ScheduleArgs::default() };
-        assert_eq!(changed(args), Schedule { hourly: 48, daily: 0, ..old });
-        let args = ScheduleArgs { keep_when_full: true, ..ScheduleArgs::default() };
-        assert_eq!(changed(args), Schedule { deletes_when_full: false, ..old });
+        let args = ScheduleArgs {
+            hourly: Some(48),
+            daily: Some(0),
+            ..ScheduleArgs::default()
+        };
+        assert_eq!(
+            changed(args),
+            Schedule {
+                hourly: 48,
+                daily: 0,
+                ..old
+            }
+        );
+        let args = ScheduleArgs {
+            keep_when_full: true,
+            ..ScheduleArgs::default()
+        };
+        assert_eq!(
+            changed(args),
+            Schedule {
+                deletes_when_full: false,
+                ..old
+            }
+        );
     }
 
     /// An older version has forgotten the schedule that took these snapshots.
     #[test]
     fn a_change_names_its_victims() {
-        let taken =
-            |day: u64| SnapshotStatus { name: day.to_string(), taken: day * 86_400, is_scheduled: day > 1, ..Default::default() };
-        let mut list = SnapshotList { snapshots: (1..=5).map(taken).collect(), ..SnapshotList::default() };
+        let taken = |day: u64| SnapshotStatus {
+            name: day.to_string(),
+            taken: day * 86_400,
+            is_scheduled: day > 1,
+            ..Default::default()
+        };
+        let mut list = SnapshotList {
+            snapshots: (1..=5).map(taken).collect(),
+            ..SnapshotList::default()
+        };
         list.snapshots[1].holds.push("keep".into());
-        let new = Periods { schedule: Schedule { hourly: 2, ..Schedule::default() }, ..Periods::default() };
+        let new = Periods {
+            schedule: Schedule {
+                hourly: 2,
+                ..Schedule::default()
+            },
+            ..Periods::default()
+        };
         assert_eq!(doomed(&list, &new, 9 * 86_400), ["3", "4"]);
     }
 }

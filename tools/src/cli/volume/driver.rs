@@ -20,7 +20,8 @@ use volumes::Kind;
 
 /// How often a command looks at the drivers, and its pause between two looks.
 const PATIENCE: (u32, Duration) = (80, Duration::from_millis(250));
-/// After this many looks, a command believes a driver's trouble. Until then it may be that of the earlier setting.
+/// After this many looks, a command believes a driver's trouble. Until then it may be that of the
+/// earlier setting.
 const TROUBLE_AFTER: u32 = 32;
 
 pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
@@ -28,15 +29,28 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
         // The daemon can then wait for this process, and has no child that it must reap later.
         let _ = nix::unistd::setsid();
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("pulsar").arg("--config").arg(place.config_file()).args(["volume", "serve"]);
-        return command.spawn().map(|_| 0).context(|| "cannot start the driver".into());
+        command
+            .arg0("pulsar")
+            .arg("--config")
+            .arg(place.config_file())
+            .args(["volume", "serve"]);
+        return command
+            .spawn()
+            .map(|_| 0)
+            .context(|| "cannot start the driver".into());
     }
-    let (volumes, driver) = (open(place)?, Driver::of(&Settings::load(&place.config_file())?));
+    let (volumes, driver) = (
+        open(place)?,
+        Driver::of(&Settings::load(&place.config_file())?),
+    );
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
 
-    let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+    let _ = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
     let what = || format!("cannot use {}", driver.run_dir.display());
-    let only = std::fs::create_dir_all(&driver.run_dir).and_then(|()| std::fs::File::open(&driver.run_dir)).context(what)?;
+    let only = std::fs::create_dir_all(&driver.run_dir)
+        .and_then(|()| std::fs::File::open(&driver.run_dir))
+        .context(what)?;
     if flock(&only, FlockOperation::NonBlockingLockExclusive).is_err() {
         bail!("the driver runs already; pulsard starts it");
     }
@@ -55,20 +69,33 @@ pub(super) fn serve(place: &Place, detach: bool) -> Outcome<u8> {
 
 /// Removes the mounts that only the volumes have needed.
 pub(in crate::cli) fn unmount_unused(driver: &Driver) {
-    let (all, own) = (table::mounted().unwrap_or_default(), driver.run_dir.canonicalize().unwrap_or_default());
-    // Docker binds in its own namespaces. All other binds are in the table, and their records can outlast them for some seconds.
-    let mut records = std::fs::read_dir(own.join("binds")).into_iter().flatten().flatten();
+    let (all, own) = (
+        table::mounted().unwrap_or_default(),
+        driver.run_dir.canonicalize().unwrap_or_default(),
+    );
+    // Docker binds in its own namespaces. All other binds are in the table, and their records can
+    // outlast them for some seconds.
+    let mut records = std::fs::read_dir(own.join("binds"))
+        .into_iter()
+        .flatten()
+        .flatten();
     if records.any(|record| record.file_name().to_string_lossy().starts_with("docker")) {
         return;
     }
     let is_alone = |device| all.iter().filter(|mount| mount.device == device).count() == 1;
-    for mount in all.iter().filter(|mount| mount.dir.parent() == Some(&own.join("mounts")) && is_alone(mount.device)) {
+    for mount in all
+        .iter()
+        .filter(|mount| mount.dir.parent() == Some(&own.join("mounts")) && is_alone(mount.device))
+    {
         let _ = fuse::unmount(&mount.dir, fuse::Unmount::Idle);
     }
 }
 
 fn drivers(place: &Place) -> Outcome<Vec<DriverStatus>> {
-    let answer = link(place)?.0.order(VolumeOrder::Drivers).map_err(failure)?;
+    let answer = link(place)?
+        .0
+        .order(VolumeOrder::Drivers)
+        .map_err(failure)?;
     expect_answer!(answer, Answer::Volumes(VolumeAnswer::Drivers(drivers)) => Ok(drivers))
 }
 
@@ -80,10 +107,14 @@ pub(super) fn in_words(names: &[&str]) -> String {
     }
 }
 
-/// Starts a part of the driver on all nodes, and says where it runs. Returns the names of all nodes.
+/// Starts a part of the driver on all nodes, and says where it runs. Returns the names of all
+/// nodes.
 pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcome<Vec<String>> {
     let daemon = open(place)?.daemon;
-    daemon.make_filesystem().and_then(|()| daemon.set_setting(part, Some(setting))).map_err(failure)?;
+    daemon
+        .make_filesystem()
+        .and_then(|()| daemon.set_setting(part, Some(setting)))
+        .map_err(failure)?;
     let trouble = |driver: &DriverStatus| match driver.report.parts.get(part) {
         _ if driver.report.absence.is_some() => driver.report.absence.clone(),
         Some(part) => part.trouble.clone(),
@@ -91,8 +122,12 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
     };
     let mut all = drivers(place)?;
     for look in 0..PATIENCE.0 {
-        let is_final = |driver: &DriverStatus| look >= TROUBLE_AFTER && driver.report.parts.contains_key(part);
-        if all.iter().all(|driver| !driver.is_up || trouble(driver).is_none() || is_final(driver)) {
+        let is_final =
+            |driver: &DriverStatus| look >= TROUBLE_AFTER && driver.report.parts.contains_key(part);
+        if all
+            .iter()
+            .all(|driver| !driver.is_up || trouble(driver).is_none() || is_final(driver))
+        {
             break;
         }
         std::thread::sleep(PATIENCE.1);
@@ -101,9 +136,19 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
     let mut running = Vec::new();
     for driver in &all {
         match trouble(driver) {
-            _ if !driver.is_up => say!("{} is down, and starts the driver when it returns", driver.node),
-            Some(why) => eprintln!("warning: the driver does not work on {}: {why}", driver.node),
-            None if driver.report.parts.get(part).is_some_and(|part| part.is_idle) => {}
+            _ if !driver.is_up => say!(
+                "{} is down, and starts the driver when it returns",
+                driver.node
+            ),
+            Some(why) => eprintln!(
+                "warning: the driver does not work on {}: {why}",
+                driver.node
+            ),
+            None if driver
+                .report
+                .parts
+                .get(part)
+                .is_some_and(|part| part.is_idle) => {}
             None => running.push(&*driver.node),
         }
     }
@@ -118,15 +163,36 @@ pub(in crate::cli) fn enable(place: &Place, part: &str, setting: &str) -> Outcom
 pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
     let (volumes, mut nodes) = (open(place)?, BTreeSet::new());
     for fs in volumes.filesystems().map_err(failure)? {
-        let all =
-            volumes.daemon.tenancies(&fs).or_else(|error| if error.kind == Kind::NotFound { Ok(Vec::new()) } else { Err(error) });
-        nodes.extend(all.map_err(failure)?.into_iter().filter(|own| own.user.starts_with(part)).map(|own| own.node));
+        let all = volumes.daemon.tenancies(&fs).or_else(|error| {
+            if error.kind == Kind::NotFound {
+                Ok(Vec::new())
+            } else {
+                Err(error)
+            }
+        });
+        nodes.extend(
+            all.map_err(failure)?
+                .into_iter()
+                .filter(|own| own.user.starts_with(part))
+                .map(|own| own.node),
+        );
     }
     // Some binds have no tenancy. The report of the last unbind can be on its way.
-    let is_used = |driver: &DriverStatus| driver.is_up && driver.report.parts.get(part).is_some_and(|part| part.is_used);
+    let is_used = |driver: &DriverStatus| {
+        driver.is_up
+            && driver
+                .report
+                .parts
+                .get(part)
+                .is_some_and(|part| part.is_used)
+    };
     if nodes.is_empty() && volumes.daemon.setting(part).map_err(failure)?.is_some() {
         for _ in 0..TROUBLE_AFTER / 2 {
-            nodes = drivers(place)?.into_iter().filter(is_used).map(|driver| driver.node).collect();
+            nodes = drivers(place)?
+                .into_iter()
+                .filter(is_used)
+                .map(|driver| driver.node)
+                .collect();
             if nodes.is_empty() {
                 break;
             }
@@ -135,7 +201,10 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
     }
     if !nodes.is_empty() {
         let nodes = in_words(&Vec::from_iter(nodes.iter().map(String::as_str)));
-        bail!("containers on {nodes} still use volumes; stop them first. 'pulsar volume list' names the volumes");
+        bail!(
+            "containers on {nodes} still use volumes; stop them first. 'pulsar volume list' names \
+             the volumes"
+        );
     }
     Ok(())
 }
@@ -143,7 +212,10 @@ pub(in crate::cli) fn require_unused(place: &Place, part: &str) -> Outcome<()> {
 /// Stops a part of the driver on all nodes.
 pub(in crate::cli) fn disable(place: &Place, part: &str) -> Outcome<()> {
     require_unused(place, part)?;
-    open(place)?.daemon.set_setting(part, None).map_err(failure)?;
+    open(place)?
+        .daemon
+        .set_setting(part, None)
+        .map_err(failure)?;
     say!("the driver for {part} stops on all nodes. The volumes remain");
     Ok(())
 }

@@ -20,12 +20,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use volumes::{
-    Access, Blocked, Broken, Context, Daemon, Error, Grant, Kind, PartReport, Report, Result, Snapshot, Tenancy, Usage,
+    Access, Blocked, Broken, Context, Daemon, Error, Grant, Kind, PartReport, Report, Result,
+    Snapshot, Tenancy, Usage,
 };
 
 /// How often a request waits for a daemon that is starting, and for how long each time.
 const PATIENCE: (u32, Duration) = (240, Duration::from_millis(250));
-/// A volume may have one file for each such part of its size. Without a limit, `statfs` shows the inodes of the whole file system.
+/// A volume may have one file for each such part of its size. Without a limit, `statfs` shows the
+/// inodes of the whole file system.
 const BYTES_PER_FILE: u64 = 4096;
 /// With this label, no runtime has to relabel the files.
 const SELINUX_LABEL: &str = "context=system_u:object_r:container_file_t:s0";
@@ -41,13 +43,31 @@ fn strange(answer: &Answer) -> Error {
     Error::new(Kind::Failed, unexpected(answer).message)
 }
 
-fn tenancy(TenancyStatus { dir, node, is_here, is_up, user, access, standing }: TenancyStatus) -> Tenancy {
+fn tenancy(
+    TenancyStatus {
+        dir,
+        node,
+        is_here,
+        is_up,
+        user,
+        access,
+        standing,
+    }: TenancyStatus,
+) -> Tenancy {
     let access = match access {
         tenancies::Access::Shared => Access::Shared,
         tenancies::Access::Exclusive => Access::Exclusive,
         tenancies::Access::Sole => Access::Sole,
     };
-    Tenancy { dir, node, is_here, is_up, user, access, is_held: standing == Standing::Held }
+    Tenancy {
+        dir,
+        node,
+        is_here,
+        is_up,
+        user,
+        access,
+        is_held: standing == Standing::Held,
+    }
 }
 
 impl Link {
@@ -64,7 +84,10 @@ impl Link {
             }
         };
         loop {
-            let failure = match self.client.call_with(request.clone(), None, CHANGE, &mut tell) {
+            let failure = match self
+                .client
+                .call_with(request.clone(), None, CHANGE, &mut tell)
+            {
                 Err(failure) => failure,
                 Ok(answer) => return Ok(answer),
             };
@@ -84,7 +107,10 @@ impl Link {
     fn require_filesystem(&self, fs: &str) -> Result<()> {
         match self.order(VolumeOrder::Exists(fs.into()))? {
             Answer::Volumes(VolumeAnswer::Exists(true)) => Ok(()),
-            _ => Err(Error::new(Kind::NotFound, format!("there is no file system {fs}; see 'pulsar fs list'"))),
+            _ => Err(Error::new(
+                Kind::NotFound,
+                format!("there is no file system {fs}; see 'pulsar fs list'"),
+            )),
         }
     }
 
@@ -102,23 +128,43 @@ impl Link {
         }
     }
 
-    /// A mount that this process can use. It waits for those that a new daemon still brings back, because a second mount on one
-    /// node would lose the commits of SQLite.
+    /// A mount that this process can use. It waits for those that a new daemon still brings back,
+    /// because a second mount on one node would lose the commits of SQLite.
     fn served(&self, fs: &str) -> Result<Option<Mounted>> {
         for _ in 0..PATIENCE.0 {
-            let (state, table) = (self.state()?, mounts::all().context(|| "cannot read the table of mounts".into())?);
+            let (state, table) = (
+                self.state()?,
+                mounts::all().context(|| "cannot read the table of mounts".into())?,
+            );
             let find = |live: &tenancies::LiveMount| {
-                let there = mounts::visible(table.iter().filter(|mount| mount.dir == live.dir).cloned().collect(), &live.dir)?;
+                let there = mounts::visible(
+                    table
+                        .iter()
+                        .filter(|mount| mount.dir == live.dir)
+                        .cloned()
+                        .collect(),
+                    &live.dir,
+                )?;
                 let is_writable = !there.has("ro") || there.dir.starts_with(&self.mounts);
-                (there.name() == fs && Some(there.device) == Device::parse(&live.device) && is_writable).then_some(there)
+                (there.name() == fs
+                    && Some(there.device) == Device::parse(&live.device)
+                    && is_writable)
+                    .then_some(there)
             };
-            let best = state.mounts.iter().filter_map(find).max_by_key(|mount| mount.dir.starts_with(&self.mounts));
+            let best = state
+                .mounts
+                .iter()
+                .filter_map(find)
+                .max_by_key(|mount| mount.dir.starts_with(&self.mounts));
             if best.is_some() || !state.is_restoring {
                 return Ok(best);
             }
             std::thread::sleep(PATIENCE.1);
         }
-        Err(Error::new(Kind::Unavailable, "pulsard still waits for its cluster; see 'pulsar status'"))
+        Err(Error::new(
+            Kind::Unavailable,
+            "pulsard still waits for its cluster; see 'pulsar status'",
+        ))
     }
 
     fn snapshot_order(&self, fs: &str, order: SnapshotOrder) -> Result<()> {
@@ -126,7 +172,10 @@ impl Link {
     }
 
     fn has_snapshot(&self, fs: &str, name: &str) -> Result<bool> {
-        Ok(self.snapshots(fs)?.iter().any(|snapshot| snapshot.name == name))
+        Ok(self
+            .snapshots(fs)?
+            .iter()
+            .any(|snapshot| snapshot.name == name))
     }
 }
 
@@ -136,8 +185,14 @@ impl Daemon for Link {
             return Ok(mount);
         }
         self.require_filesystem(fs)?;
-        let (dir, what) = (self.mounts.join(fs), || format!("cannot mount {fs} below {}", self.mounts.display()));
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.mounts).context(what)?;
+        let (dir, what) = (self.mounts.join(fs), || {
+            format!("cannot mount {fs} below {}", self.mounts.display())
+        });
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.mounts)
+            .context(what)?;
         // The driver's threads and the commands may all want it at once.
         let exclusive = std::fs::File::open(&self.mounts).context(what)?;
         flock(&exclusive, FlockOperation::LockExclusive).context(what)?;
@@ -147,11 +202,30 @@ impl Daemon for Link {
         let _ = std::fs::create_dir(&dir);
         // The command takes over the signals of its process.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("pulsar").arg("--config").arg(&self.config).args(["mount", fs]).arg(&dir).args(["-o", "_netdev"]);
-        command.args(["-o", SELINUX_LABEL].iter().filter(|_| Path::new("/sys/fs/selinux/enforce").exists()));
+        command
+            .arg0("pulsar")
+            .arg("--config")
+            .arg(&self.config)
+            .args(["mount", fs])
+            .arg(&dir)
+            .args(["-o", "_netdev"]);
+        command.args(
+            ["-o", SELINUX_LABEL]
+                .iter()
+                .filter(|_| Path::new("/sys/fs/selinux/enforce").exists()),
+        );
         let why = command.output().context(what)?.stderr;
-        let why = || format!("{}: {}", what(), String::from_utf8_lossy(&why).trim().trim_start_matches("pulsar: "));
-        self.served(fs)?.ok_or_else(|| Error::new(Kind::Unavailable, why()))
+        let why = || {
+            format!(
+                "{}: {}",
+                what(),
+                String::from_utf8_lossy(&why)
+                    .trim()
+                    .trim_start_matches("pulsar: ")
+            )
+        };
+        self.served(fs)?
+            .ok_or_else(|| Error::new(Kind::Unavailable, why()))
     }
 
     fn make_filesystem(&self) -> Result<()> {
@@ -168,80 +242,170 @@ impl Daemon for Link {
     }
 
     fn limit(&self, fs: &str, dir: u64, size_bytes: Option<u64>) -> Result<()> {
-        let [bytes, files] =
-            [1, BYTES_PER_FILE].map(|unit| size_bytes.map_or(NewLimit::Unlimited, |size| NewLimit::Of(size / unit)));
-        self.ask(&Request::Quotas(fs.into(), QuotaOrder::Set { subject: Subject::Directory(dir), bytes, files })).map(drop)
+        let [bytes, files] = [1, BYTES_PER_FILE]
+            .map(|unit| size_bytes.map_or(NewLimit::Unlimited, |size| NewLimit::Of(size / unit)));
+        self.ask(&Request::Quotas(
+            fs.into(),
+            QuotaOrder::Set {
+                subject: Subject::Directory(dir),
+                bytes,
+                files,
+            },
+        ))
+        .map(drop)
     }
 
     fn usage(&self, fs: &str, dir: Option<u64>) -> Result<Vec<Usage>> {
-        let list = match self.ask(&Request::Quotas(fs.into(), QuotaOrder::List(dir.map(Subject::Directory))))? {
+        let list = match self.ask(&Request::Quotas(
+            fs.into(),
+            QuotaOrder::List(dir.map(Subject::Directory)),
+        ))? {
             Answer::Quotas(list) => list,
             other => return Err(strange(&other)),
         };
         let usage = list.accounts.into_iter().filter_map(|account| {
-            let Subject::Directory(dir) = account.subject else { return None };
-            Some(Usage { dir, path: account.path?, used_bytes: account.used_bytes, size_bytes: account.limit_bytes })
+            let Subject::Directory(dir) = account.subject else {
+                return None;
+            };
+            Some(Usage {
+                dir,
+                path: account.path?,
+                used_bytes: account.used_bytes,
+                size_bytes: account.limit_bytes,
+            })
         });
         Ok(usage.collect())
     }
 
     fn parse_size(&self, text: &str) -> Result<u64> {
-        text.parse().and_then(Size::of_storage).map_err(|why| Error::new(Kind::Invalid, why))
+        text.parse()
+            .and_then(Size::of_storage)
+            .map_err(|why| Error::new(Kind::Invalid, why))
     }
 
-    fn take(&self, fs: &str, dir: u64, user: &str, access: Access, pid: Option<u32>) -> Result<Grant> {
+    fn take(
+        &self,
+        fs: &str,
+        dir: u64,
+        user: &str,
+        access: Access,
+        pid: Option<u32>,
+    ) -> Result<Grant> {
         let access = match access {
             Access::Shared => tenancies::Access::Shared,
             Access::Exclusive => tenancies::Access::Exclusive,
             Access::Sole => tenancies::Access::Sole,
         };
-        let list = self.tenancy_order(fs, TenancyOrder::Take { dir, user: user.into(), access, pid })?;
-        Ok(Grant { in_the_way: list.in_the_way.into_iter().map(tenancy).collect(), is_fenced: list.is_fenced })
+        let list = self.tenancy_order(
+            fs,
+            TenancyOrder::Take {
+                dir,
+                user: user.into(),
+                access,
+                pid,
+            },
+        )?;
+        Ok(Grant {
+            in_the_way: list.in_the_way.into_iter().map(tenancy).collect(),
+            is_fenced: list.is_fenced,
+        })
     }
 
     fn announce(&self, fs: &str, user: &str) -> Result<()> {
-        self.tenancy_order(fs, TenancyOrder::Announce { user: user.into(), pid: std::process::id() }).map(drop)
+        self.tenancy_order(
+            fs,
+            TenancyOrder::Announce {
+                user: user.into(),
+                pid: std::process::id(),
+            },
+        )
+        .map(drop)
     }
 
     fn lift(&self, fs: &str, dir: u64, user: &str) -> Result<()> {
-        self.tenancy_order(fs, TenancyOrder::Lift { dir, user: user.into() }).map(drop)
+        self.tenancy_order(
+            fs,
+            TenancyOrder::Lift {
+                dir,
+                user: user.into(),
+            },
+        )
+        .map(drop)
     }
 
     fn release(&self, fs: &str, user: &str) -> Result<()> {
-        self.tenancy_order(fs, TenancyOrder::Release { dir: None, user: user.into() }).map(drop)
+        self.tenancy_order(
+            fs,
+            TenancyOrder::Release {
+                dir: None,
+                user: user.into(),
+            },
+        )
+        .map(drop)
     }
 
     fn tenancies(&self, fs: &str) -> Result<Vec<Tenancy>> {
         // The end of a pod must not wait for a daemon that is starting.
-        self.client.try_call(Request::Ping, CHANGE).map_err(|why| Error::new(Kind::Unavailable, why.to_string()))?;
-        let list =
-            self.tenancy_order(fs, TenancyOrder::List).map_err(|error| self.require_filesystem(fs).err().unwrap_or(error))?;
+        self.client
+            .try_call(Request::Ping, CHANGE)
+            .map_err(|why| Error::new(Kind::Unavailable, why.to_string()))?;
+        let list = self
+            .tenancy_order(fs, TenancyOrder::List)
+            .map_err(|error| self.require_filesystem(fs).err().unwrap_or(error))?;
         Ok(list.tenancies.into_iter().map(tenancy).collect())
     }
 
     fn broken(&self) -> Result<Broken> {
         let state = self.state()?;
         let processes = state.programs.into_iter().map(|program| {
-            (program.fs, Blocked::Process { pid: program.pid, has_only_lost_lock: program.reason == BlockReason::LostLock })
+            (
+                program.fs,
+                Blocked::Process {
+                    pid: program.pid,
+                    has_only_lost_lock: program.reason == BlockReason::LostLock,
+                },
+            )
         });
         let groups = state.refused_groups.into_iter();
-        let groups = groups
-            .map(|group| (group.fs, Blocked::Group { path: group.control_group, age: Duration::from_millis(group.age_ms) }));
+        let groups = groups.map(|group| {
+            (
+                group.fs,
+                Blocked::Group {
+                    path: group.control_group,
+                    age: Duration::from_millis(group.age_ms),
+                },
+            )
+        });
         Ok(Broken {
             blocked: processes.chain(groups).collect(),
-            fenced: state.tenancies.into_iter().map(|(fs, tenancy)| (fs, tenancy.user)).collect(),
-            live: state.mounts.into_iter().filter_map(|mount| Some((mount.fs, Device::parse(&mount.device)?))).collect(),
+            fenced: state
+                .tenancies
+                .into_iter()
+                .map(|(fs, tenancy)| (fs, tenancy.user))
+                .collect(),
+            live: state
+                .mounts
+                .into_iter()
+                .filter_map(|mount| Some((mount.fs, Device::parse(&mount.device)?)))
+                .collect(),
             is_restoring: state.is_restoring,
         })
     }
 
     fn snapshots(&self, fs: &str) -> Result<Vec<Snapshot>> {
         self.require_filesystem(fs)?;
-        match self.ask(&Request::Snapshots(fs.into(), SnapshotOrder::List { with_space: false }))? {
+        match self.ask(&Request::Snapshots(
+            fs.into(),
+            SnapshotOrder::List { with_space: false },
+        ))? {
             Answer::Snapshots(list) => Ok(list
                 .snapshots
                 .into_iter()
-                .map(|own| Snapshot { name: own.name, taken_s: own.taken, holds: own.holds })
+                .map(|own| Snapshot {
+                    name: own.name,
+                    taken_s: own.taken,
+                    holds: own.holds,
+                })
                 .collect()),
             other => Err(strange(&other)),
         }
@@ -249,7 +413,13 @@ impl Daemon for Link {
 
     fn take_snapshot(&self, fs: &str, name: &str) -> Result<()> {
         let taken = self.snapshot_order(fs, SnapshotOrder::Create(Some(name.into())));
-        taken.or_else(|error| if self.has_snapshot(fs, name)? { Ok(()) } else { Err(error) })
+        taken.or_else(|error| {
+            if self.has_snapshot(fs, name)? {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        })
     }
 
     fn delete_snapshot(&self, fs: &str, name: &str) -> Result<()> {
@@ -257,13 +427,32 @@ impl Daemon for Link {
         if name.contains("..") {
             return Ok(());
         }
-        let deleted = self.snapshot_order(fs, SnapshotOrder::Delete { names: vec![name.into()], dry_run: false });
-        deleted.or_else(|error| if self.has_snapshot(fs, name)? { Err(error) } else { Ok(()) })
+        let deleted = self.snapshot_order(
+            fs,
+            SnapshotOrder::Delete {
+                names: vec![name.into()],
+                dry_run: false,
+            },
+        );
+        deleted.or_else(|error| {
+            if self.has_snapshot(fs, name)? {
+                Err(error)
+            } else {
+                Ok(())
+            }
+        })
     }
 
     fn hold_snapshot(&self, fs: &str, name: &str, tag: &str, holds: bool) -> Result<()> {
         let (names, tag) = (vec![name.into()], tag.into());
-        self.snapshot_order(fs, if holds { SnapshotOrder::Hold { names, tag } } else { SnapshotOrder::Release { names, tag } })
+        self.snapshot_order(
+            fs,
+            if holds {
+                SnapshotOrder::Hold { names, tag }
+            } else {
+                SnapshotOrder::Release { names, tag }
+            },
+        )
     }
 
     fn settings(&self) -> Result<BTreeMap<String, String>> {
@@ -277,17 +466,46 @@ impl Daemon for Link {
         if self.setting(key)?.as_deref() == value {
             return Ok(());
         }
-        self.order(VolumeOrder::Set(key.into(), Secret(value.map(String::from)))).map(drop)
+        self.order(VolumeOrder::Set(
+            key.into(),
+            Secret(value.map(String::from)),
+        ))
+        .map(drop)
     }
 
     fn event(&self, is_bad: bool, text: &str) {
-        let _ = self.client.try_call(Request::Volumes(VolumeOrder::Event(is_bad, text.into())), QUICK);
+        let _ = self.client.try_call(
+            Request::Volumes(VolumeOrder::Event(is_bad, text.into())),
+            QUICK,
+        );
     }
 
     fn report(&self, report: &Report) {
         let Report { parts, broken } = report.clone();
-        let part = |(name, PartReport { trouble, is_idle, is_used })| (name, DriverPart { trouble, is_idle, is_used });
-        let report = DriverReport { absence: None, parts: parts.into_iter().map(part).collect(), broken };
-        let _ = self.client.try_call(Request::Volumes(VolumeOrder::Report(report)), QUICK);
+        let part = |(
+            name,
+            PartReport {
+                trouble,
+                is_idle,
+                is_used,
+            },
+        )| {
+            (
+                name,
+                DriverPart {
+                    trouble,
+                    is_idle,
+                    is_used,
+                },
+            )
+        };
+        let report = DriverReport {
+            absence: None,
+            parts: parts.into_iter().map(part).collect(),
+            broken,
+        };
+        let _ = self
+            .client
+            .try_call(Request::Volumes(VolumeOrder::Report(report)), QUICK);
     }
 }

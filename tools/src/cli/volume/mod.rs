@@ -23,7 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::path::Path;
 use std::sync::Arc;
-use volumes::{Access, Announcement, Error, Handle, Kind, Name, Site, Spec, Tenancy, Usage, Volumes};
+use volumes::{
+    Access, Announcement, Error, Handle, Kind, Name, Site, Spec, Tenancy, Usage, Volumes,
+};
 
 /// The place at which Docker looks for the plugin `pulsar`.
 const DOCKER_SOCKET: &str = "/run/docker/plugins/pulsar.sock";
@@ -36,7 +38,8 @@ pub(super) enum VolumeCommand {
     Create {
         #[command(flatten)]
         new: NewVolume,
-        /// Copy the files of this volume; NAME@SNAPSHOT copies an earlier state, and FS:/PATH any directory
+        /// Copy the files of this volume; NAME@SNAPSHOT copies an earlier state, and FS:/PATH any
+        /// directory
         #[arg(long, value_name = "SOURCE")]
         from: Option<String>,
     },
@@ -126,7 +129,10 @@ fn size(text: &str) -> Result<u64, String> {
 }
 
 fn limit(text: &str) -> Result<Limit, String> {
-    (!text.eq_ignore_ascii_case("none")).then(|| size(text)).transpose().map(Limit)
+    (!text.eq_ignore_ascii_case("none"))
+        .then(|| size(text))
+        .transpose()
+        .map(Limit)
 }
 
 pub(super) fn failure(error: Error) -> Failure {
@@ -141,19 +147,45 @@ fn link(place: &Place) -> Outcome<(Link, Settings)> {
     let settings = Settings::load(&config)?;
     // The table of mounts has no links in its paths.
     let run_dir = Driver::of(&settings).run_dir;
-    let mounts = linux::mounts::mount_point(&run_dir).unwrap_or(run_dir).join("mounts");
-    Ok((Link { client, config, mounts }, settings))
+    let mounts = linux::mounts::mount_point(&run_dir)
+        .unwrap_or(run_dir)
+        .join("mounts");
+    Ok((
+        Link {
+            client,
+            config,
+            mounts,
+        },
+        settings,
+    ))
 }
 
 /// The volumes of the selected node.
 pub(super) fn open(place: &Place) -> Outcome<Volumes> {
     let (link, settings) = link(place)?;
-    let Driver { run_dir, settings: copy, owns_machine, .. } = Driver::of(&settings);
+    let Driver {
+        run_dir,
+        settings: copy,
+        owns_machine,
+        ..
+    } = Driver::of(&settings);
     // The nodes of a local cluster would take the machine's socket from each other.
-    let usual = || if owns_machine { DOCKER_SOCKET.into() } else { run_dir.join("docker.sock") };
+    let usual = || {
+        if owns_machine {
+            DOCKER_SOCKET.into()
+        } else {
+            run_dir.join("docker.sock")
+        }
+    };
     let docker_socket = settings.docker_socket.unwrap_or_else(usual);
-    let site =
-        Site { node: settings.name, run_dir, settings: copy, docker_socket, kubelet_dir: settings.kubelet_dir, owns_machine };
+    let site = Site {
+        node: settings.name,
+        run_dir,
+        settings: copy,
+        docker_socket,
+        kubelet_dir: settings.kubelet_dir,
+        owns_machine,
+    };
     Ok(Volumes::new(Arc::new(link), site))
 }
 
@@ -168,13 +200,20 @@ fn resolve(volumes: &Volumes, text: &str) -> Outcome<Handle> {
     let (claim, snapshot) = text.find('@').map_or((text, ""), |at| text.split_at(at));
     let mut names = Vec::new();
     for fs in volumes.filesystems().map_err(failure)? {
-        let own = volumes.list(&fs).map_err(failure)?.into_iter().filter(|(_, spec)| spec.owner == claim);
+        let own = volumes
+            .list(&fs)
+            .map_err(failure)?
+            .into_iter()
+            .filter(|(_, spec)| spec.owner == claim);
         names.extend(own.map(|(name, _)| name.to_string()));
     }
     match &names[..] {
         [name] => format!("{name}{snapshot}").parse().map_err(failure),
         [] => bail!("no volume belongs to the claim {claim:?}; see 'pulsar volume list'"),
-        _ => bail!("several volumes have belonged to the claim {claim:?}; name one of {}", names.join(", ")),
+        _ => bail!(
+            "several volumes have belonged to the claim {claim:?}; name one of {}",
+            names.join(", ")
+        ),
     }
 }
 
@@ -182,18 +221,24 @@ impl Which {
     fn name(&self, volumes: &Volumes) -> Outcome<Name> {
         match resolve(volumes, &self.text)? {
             Handle::Volume(name) => Ok(name),
-            other => Err(Failure::new(format!("{other} is no volume; see 'pulsar volume list'")).code(EXIT_USAGE)),
+            other => Err(
+                Failure::new(format!("{other} is no volume; see 'pulsar volume list'"))
+                    .code(EXIT_USAGE),
+            ),
         }
     }
 }
 
 /// The calls of a mount wait for the majority, without a limit and without a word.
 fn warn_if_cut_off(place: &Place) {
-    if let Ok(Ok(Answer::Status(status))) = place.client().map(|client| client.try_call(Request::Status, QUICK))
+    if let Ok(Ok(Answer::Status(status))) = place
+        .client()
+        .map(|client| client.try_call(Request::Status, QUICK))
         && !status.current
     {
         eprintln!(
-            "warning: this node has no majority, so the command waits. You can interrupt it, and repeat it on another node"
+            "warning: this node has no majority, so the command waits. You can interrupt it, and \
+             repeat it on another node"
         );
     }
 }
@@ -209,14 +254,32 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
         VolumeCommand::Clone { source, new } => create(volumes, &new, Some(&source))?,
         VolumeCommand::List(format) => list(volumes, format.json)?,
         VolumeCommand::Resize { volume, size } => resize(volumes, &volume.name(volumes)?, size)?,
-        VolumeCommand::Restore { volume, snapshot, no_save, yes } => {
+        VolumeCommand::Restore {
+            volume,
+            snapshot,
+            no_save,
+            yes,
+        } => {
             let name = volume.name(volumes)?;
-            volumes.path(&format!("{name}@{snapshot}").parse().map_err(failure)?).map_err(failure)?;
+            volumes
+                .path(&format!("{name}@{snapshot}").parse().map_err(failure)?)
+                .map_err(failure)?;
             if !yes && std::io::stdin().is_terminal() {
-                let present = if no_save { "The present is lost" } else { "A snapshot keeps the present" };
-                confirm(&format!("This returns all files of the volume {name} to {snapshot}. {present}."))?;
+                let present = if no_save {
+                    "The present is lost"
+                } else {
+                    "A snapshot keeps the present"
+                };
+                confirm(&format!(
+                    "This returns all files of the volume {name} to {snapshot}. {present}."
+                ))?;
             }
-            let (path, mut code) = (volumes.path(&Handle::Volume(name.clone())).map_err(failure)?, Ok(0));
+            let (path, mut code) = (
+                volumes
+                    .path(&Handle::Volume(name.clone()))
+                    .map_err(failure)?,
+                Ok(0),
+            );
             let mut restore = || {
                 code = super::restore::directory(place, name.fs(), &snapshot, &path, no_save);
                 Ok(())
@@ -225,7 +288,13 @@ pub(super) fn run(place: &Place, command: VolumeCommand) -> Outcome<u8> {
             return code;
         }
         VolumeCommand::Remove { volume, yes } => remove(volumes, &volume.name(volumes)?, yes)?,
-        VolumeCommand::Path(volume) => say!("{}", volumes.path(&resolve(volumes, &volume.text)?).map_err(failure)?.display()),
+        VolumeCommand::Path(volume) => say!(
+            "{}",
+            volumes
+                .path(&resolve(volumes, &volume.text)?)
+                .map_err(failure)?
+                .display()
+        ),
         VolumeCommand::Serve { detach } => return driver::serve(place, detach),
     }
     Ok(0)
@@ -239,61 +308,128 @@ pub(super) fn docker(place: &Place, command: &DockerCommand) -> Outcome<u8> {
     enable(place, "docker", "")?;
     let socket = open(place)?.site.docker_socket;
     if socket.as_os_str() != DOCKER_SOCKET {
-        say!("Docker finds this node's driver after:  mkdir -p /run/docker/plugins; ln -s {} {DOCKER_SOCKET}", socket.display());
+        say!(
+            "Docker finds this node's driver after:  mkdir -p /run/docker/plugins; ln -s {} \
+             {DOCKER_SOCKET}",
+            socket.display()
+        );
     }
     say!("Next:  docker volume create -d pulsar -o size=10G NAME");
     Ok(0)
 }
 
 fn create(volumes: &Volumes, new: &NewVolume, from: Option<&str>) -> Outcome<()> {
-    let (name, from) = (&new.name, from.map(|from| resolve(volumes, from)).transpose()?);
-    let spec = Spec { size_bytes: new.size, is_exclusive: new.exclusive, never_restarts: new.no_restart, ..Spec::default() };
+    let (name, from) = (
+        &new.name,
+        from.map(|from| resolve(volumes, from)).transpose()?,
+    );
+    let spec = Spec {
+        size_bytes: new.size,
+        is_exclusive: new.exclusive,
+        never_restarts: new.no_restart,
+        ..Spec::default()
+    };
     // An earlier attempt may have left files, and no driver may run.
-    if let Err(error @ Error { kind: Kind::Unavailable, .. }) = volumes.tidy_unfinished(name.fs()) {
+    if let Err(
+        error @ Error {
+            kind: Kind::Unavailable,
+            ..
+        },
+    ) = volumes.tidy_unfinished(name.fs())
+    {
         return Err(failure(error));
     }
-    let is_new = volumes.create(name, &spec, from.as_ref()).map_err(failure)?;
-    let size_bytes = volumes.size(&Handle::Volume(name.clone())).map_err(failure)?;
-    let found = Spec { size_bytes, ..volumes.spec(name).map_err(failure)? };
+    let is_new = volumes
+        .create(name, &spec, from.as_ref())
+        .map_err(failure)?;
+    let size_bytes = volumes
+        .size(&Handle::Volume(name.clone()))
+        .map_err(failure)?;
+    let found = Spec {
+        size_bytes,
+        ..volumes.spec(name).map_err(failure)?
+    };
     let size_bytes = spec.size_bytes.or(from.as_ref().and(found.size_bytes));
     match (is_new, found == Spec { size_bytes, ..spec }) {
         (true, _) => say!("created the volume {name}"),
         // A script that wants a copy must not continue with other files.
         (false, true) if from.is_none() => say!("the volume {name} exists already"),
-        (false, _) => bail!("the volume {name} exists already, and stays as it is; see 'pulsar volume list'"),
+        (false, _) => {
+            bail!("the volume {name} exists already, and stays as it is; see 'pulsar volume list'")
+        }
     }
     Ok(())
 }
 
 fn resize(volumes: &Volumes, name: &Name, Limit(size): Limit) -> Outcome<()> {
     use std::os::unix::fs::MetadataExt;
-    let path = volumes.path(&Handle::Volume(name.clone())).map_err(failure)?;
-    let dir = path.metadata().context(|| format!("cannot open {}", path.display()))?.ino();
-    let used = volumes.daemon.usage(name.fs(), Some(dir)).map_err(failure)?.first().map_or(0, |usage| usage.used_bytes);
+    let path = volumes
+        .path(&Handle::Volume(name.clone()))
+        .map_err(failure)?;
+    let dir = path
+        .metadata()
+        .context(|| format!("cannot open {}", path.display()))?
+        .ino();
+    let used = volumes
+        .daemon
+        .usage(name.fs(), Some(dir))
+        .map_err(failure)?
+        .first()
+        .map_or(0, |usage| usage.used_bytes);
     if size.is_some_and(|size| size < used) {
-        bail!("the volume {name} holds {} already; choose a larger size, or remove files", human(used));
+        bail!(
+            "the volume {name} holds {} already; choose a larger size, or remove files",
+            human(used)
+        );
     }
     volumes.resize(name, size).map_err(failure)?;
-    say!("the volume {name} has {}", size.map_or_else(|| "no limit".into(), |size| format!("the size {}", human(size))));
+    say!(
+        "the volume {name} has {}",
+        size.map_or_else(
+            || "no limit".into(),
+            |size| format!("the size {}", human(size))
+        )
+    );
     Ok(())
 }
 
 fn remove(volumes: &Volumes, name: &Name, yes: bool) -> Outcome<()> {
     let found = volumes.spec(name);
-    if let Err(error @ Error { kind: Kind::NotFound, .. }) = found {
+    if let Err(
+        error @ Error {
+            kind: Kind::NotFound,
+            ..
+        },
+    ) = found
+    {
         // An earlier attempt may have ended after its rename.
         return volumes.tidy(name.fs()).and(Err(error)).map_err(failure);
     }
-    if let Ok(Spec { kubernetes: Some(_), owner, .. }) = &found {
-        eprintln!("warning: the volume {name} was made for the claim {owner:?}, and Kubernetes does not hear of its removal");
+    if let Ok(Spec {
+        kubernetes: Some(_),
+        owner,
+        ..
+    }) = &found
+    {
+        eprintln!(
+            "warning: the volume {name} was made for the claim {owner:?}, and Kubernetes does not \
+             hear of its removal"
+        );
     }
     if !yes {
         confirm_deletion("volume", &name.to_string())?;
     }
     volumes.remove(name).map_err(failure)?;
     say!("removed the volume {name}");
-    if volumes.daemon.snapshots(name.fs()).is_ok_and(|all| !all.is_empty()) {
-        say!("snapshots keep the space of the files that they have; see 'pulsar snapshot list {}'", name.fs());
+    if volumes
+        .daemon
+        .snapshots(name.fs())
+        .is_ok_and(|all| !all.is_empty())
+    {
+        say!(
+            "snapshots keep the space of the files that they have; see 'pulsar snapshot list {}'",
+            name.fs()
+        );
     }
     volumes.tidy(name.fs()).map_err(failure)
 }
@@ -315,27 +451,43 @@ fn listed(volumes: &Volumes, fs: &str) -> volumes::Result<Vec<Listed>> {
     if all.is_empty() {
         return Ok(Vec::new());
     }
-    let usage = BTreeMap::from_iter(volumes.daemon.usage(fs, None)?.into_iter().map(|usage| (usage.path.clone(), usage)));
+    let usage = BTreeMap::from_iter(
+        volumes
+            .daemon
+            .usage(fs, None)?
+            .into_iter()
+            .map(|usage| (usage.path.clone(), usage)),
+    );
     let tenancies = volumes.daemon.tenancies(fs)?;
     Ok(describe(all, &usage, &tenancies))
 }
 
-fn describe(all: Vec<(Name, Spec)>, usage: &BTreeMap<String, Usage>, tenancies: &[Tenancy]) -> Vec<Listed> {
+fn describe(
+    all: Vec<(Name, Spec)>,
+    usage: &BTreeMap<String, Usage>,
+    tenancies: &[Tenancy],
+) -> Vec<Listed> {
     let describe = |(name, spec): (Name, Spec)| {
         let usage = usage.get(&format!("/{}", name.data().display()));
         if let (None, Some(size)) = (usage, spec.size_bytes.map(human)) {
             eprintln!(
-                "warning: the volume {name} has no quota now; its next container, or 'pulsar volume resize {name} \"{size}\"', sets one"
+                "warning: the volume {name} has no quota now; its next container, or 'pulsar \
+                 volume resize {name} \"{size}\"', sets one"
             );
         }
-        let tenants = tenancies.iter().filter(|tenancy| tenancy.is_held && usage.is_some_and(|usage| usage.dir == tenancy.dir));
+        let tenants = tenancies.iter().filter(|tenancy| {
+            tenancy.is_held && usage.is_some_and(|usage| usage.dir == tenancy.dir)
+        });
         Listed {
             name: name.to_string(),
             fs: name.fs().into(),
             owner: spec.owner,
             used_bytes: usage.map(|usage| usage.used_bytes),
             size_bytes: usage.and_then(|usage| usage.size_bytes),
-            is_exclusive: spec.is_exclusive || tenants.clone().any(|tenancy| tenancy.access > Access::Shared),
+            is_exclusive: spec.is_exclusive
+                || tenants
+                    .clone()
+                    .any(|tenancy| tenancy.access > Access::Shared),
             nodes: tenants.map(|tenancy| tenancy.node.clone()).collect(),
         }
     };
@@ -349,17 +501,29 @@ fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
     }
     let or_dash = |text: String| if text.is_empty() { "-".into() } else { text };
     let row = |own: &Listed| {
-        let nodes =
-            or_dash(Vec::from_iter(own.nodes.iter().cloned()).join(", ")) + if own.is_exclusive { " (exclusive)" } else { "" };
-        let (used, size) = (own.used_bytes.map(human).unwrap_or_default(), own.size_bytes.map_or_else(|| "none".into(), human));
-        vec![own.name.clone(), or_dash(own.owner.escape_debug().to_string()), or_dash(used), size, nodes]
+        let nodes = or_dash(Vec::from_iter(own.nodes.iter().cloned()).join(", "))
+            + if own.is_exclusive { " (exclusive)" } else { "" };
+        let (used, size) = (
+            own.used_bytes.map(human).unwrap_or_default(),
+            own.size_bytes.map_or_else(|| "none".into(), human),
+        );
+        vec![
+            own.name.clone(),
+            or_dash(own.owner.escape_debug().to_string()),
+            or_dash(used),
+            size,
+            nodes,
+        ]
     };
     if as_json {
         json(&serde_json::json!({ "schema_version": SCHEMA_VERSION, "volumes": all }))?;
     } else if all.is_empty() {
         say!("no volumes");
     } else {
-        table(&["NAME", "FOR", "USED", "SIZE", "IN USE ON"], all.iter().map(row));
+        table(
+            &["NAME", "FOR", "USED", "SIZE", "IN USE ON"],
+            all.iter().map(row),
+        );
     }
     Ok(())
 }
@@ -367,18 +531,44 @@ fn list(volumes: &Volumes, as_json: bool) -> Outcome<()> {
 /// The directories at or below a path that have tenants, each with its nodes.
 fn tenants(path: &str, usage: &[Usage], tenancies: &[Tenancy]) -> Vec<String> {
     let describe = |usage: &Usage| {
-        let nodes = BTreeSet::from_iter(tenancies.iter().filter(|own| own.is_held && own.dir == usage.dir).map(|own| &*own.node));
-        let name = usage.path.strip_prefix("/volumes/").and_then(|rest| rest.strip_suffix("/data")).unwrap_or(&usage.path);
-        (!nodes.is_empty()).then(|| format!("{} on {}", name.escape_debug(), driver::in_words(&Vec::from_iter(nodes))))
+        let nodes = BTreeSet::from_iter(
+            tenancies
+                .iter()
+                .filter(|own| own.is_held && own.dir == usage.dir)
+                .map(|own| &*own.node),
+        );
+        let name = usage
+            .path
+            .strip_prefix("/volumes/")
+            .and_then(|rest| rest.strip_suffix("/data"))
+            .unwrap_or(&usage.path);
+        (!nodes.is_empty()).then(|| {
+            format!(
+                "{} on {}",
+                name.escape_debug(),
+                driver::in_words(&Vec::from_iter(nodes))
+            )
+        })
     };
-    usage.iter().filter(|usage| Path::new(&usage.path).starts_with(path)).filter_map(describe).collect()
+    usage
+        .iter()
+        .filter(|usage| Path::new(&usage.path).starts_with(path))
+        .filter_map(describe)
+        .collect()
 }
 
-/// Fails if the restore of a path would return a whole volume that is in use. With `is_forced`, only other commands count.
-pub(super) fn require_no_tenant(place: &Place, fs: &str, path: &str, is_forced: bool) -> Outcome<()> {
+/// Fails if the restore of a path would return a whole volume that is in use. With `is_forced`,
+/// only other commands count.
+pub(super) fn require_no_tenant(
+    place: &Place,
+    fs: &str,
+    path: &str,
+    is_forced: bool,
+) -> Outcome<()> {
     // A daemon of an older version has no tenancies.
-    let Some((daemon, mut tenancies)) =
-        open(place).ok().and_then(|own| Some((own.daemon.clone(), own.daemon.tenancies(fs).ok()?)))
+    let Some((daemon, mut tenancies)) = open(place)
+        .ok()
+        .and_then(|own| Some((own.daemon.clone(), own.daemon.tenancies(fs).ok()?)))
     else {
         return Ok(());
     };
@@ -393,18 +583,25 @@ pub(super) fn require_no_tenant(place: &Place, fs: &str, path: &str, is_forced: 
     }
     match tenants.join("; ") {
         tenants if tenants.is_empty() => Ok(()),
-        tenants if is_forced => bail!("another command removes or restores volumes: {tenants}. Try again when it has ended"),
+        tenants if is_forced => bail!(
+            "another command removes or restores volumes: {tenants}. Try again when it has ended"
+        ),
         tenants => bail!(
-            "the restore would change the files of volumes that are in use: {tenants}. \
-             Stop their containers, restore another volume with 'pulsar volume restore', or add --yes"
+            "the restore would change the files of volumes that are in use: {tenants}. Stop their \
+             containers, restore another volume with 'pulsar volume restore', or add --yes"
         ),
     }
 }
 
-/// Keeps new tenants and removals away from a path during its restore. A restore must work even if this fails.
+/// Keeps new tenants and removals away from a path during its restore. A restore must work even if
+/// this fails.
 pub(super) fn announce_restore(place: &Place, fs: &str, path: &Path) -> Option<Announcement> {
-    let volumes = open(place).ok().filter(|volumes| volumes.daemon.tenancies(fs).is_ok())?;
-    let warn = |error: &Error| eprintln!("warning: start and remove no volume during the restore: {error}");
+    let volumes = open(place)
+        .ok()
+        .filter(|volumes| volumes.daemon.tenancies(fs).is_ok())?;
+    let warn = |error: &Error| {
+        eprintln!("warning: start and remove no volume during the restore: {error}")
+    };
     volumes.announce_restore(fs, path).inspect_err(warn).ok()
 }
 
@@ -413,7 +610,12 @@ mod tests {
     use super::*;
 
     fn usage(dir: u64, name: &str) -> Usage {
-        Usage { dir, path: format!("/volumes/{name}/data"), used_bytes: 0, size_bytes: Some(7) }
+        Usage {
+            dir,
+            path: format!("/volumes/{name}/data"),
+            used_bytes: 0,
+            size_bytes: Some(7),
+        }
     }
 
     #[test]
@@ -423,9 +625,26 @@ mod tests {
 
     #[test]
     fn the_list_shows_only_true_limits() {
-        let all = ["a", "b"].map(|name| (name.parse().unwrap(), Spec { size_bytes: Some(5), ..Spec::default() }));
-        let listed = describe(all.into(), &[usage(1, "a")].map(|usage| (usage.path.clone(), usage)).into(), &[]);
-        assert_eq!(Vec::from_iter(listed.iter().map(|own| own.size_bytes)), [Some(7), None]);
+        let all = ["a", "b"].map(|name| {
+            (
+                name.parse().unwrap(),
+                Spec {
+                    size_bytes: Some(5),
+                    ..Spec::default()
+                },
+            )
+        });
+        let listed = describe(
+            all.into(),
+            &[usage(1, "a")]
+                .map(|usage| (usage.path.clone(), usage))
+                .into(),
+            &[],
+        );
+        assert_eq!(
+            Vec::from_iter(listed.iter().map(|own| own.size_bytes)),
+            [Some(7), None]
+        );
     }
 
     #[test]
@@ -439,10 +658,29 @@ mod tests {
             access: Access::Shared,
             is_held,
         };
-        let tenancies = [(1, "n1", true), (1, "n2", true), (2, "n3", true), (3, "n3", false)].map(tenancy);
-        let below = |path| tenants(path, &[usage(1, "db"), usage(2, "db2"), usage(3, "lost")], &tenancies).join("; ");
-        assert_eq!(["/", "/volumes"].map(below), ["db on n1 and n2; db2 on n3"; 2]);
-        assert_eq!(["/volumes/db", "/volumes/db/data"].map(below), ["db on n1 and n2"; 2]);
+        let tenancies = [
+            (1, "n1", true),
+            (1, "n2", true),
+            (2, "n3", true),
+            (3, "n3", false),
+        ]
+        .map(tenancy);
+        let below = |path| {
+            tenants(
+                path,
+                &[usage(1, "db"), usage(2, "db2"), usage(3, "lost")],
+                &tenancies,
+            )
+            .join("; ")
+        };
+        assert_eq!(
+            ["/", "/volumes"].map(below),
+            ["db on n1 and n2; db2 on n3"; 2]
+        );
+        assert_eq!(
+            ["/volumes/db", "/volumes/db/data"].map(below),
+            ["db on n1 and n2"; 2]
+        );
         assert_eq!(["/volumes/db/data/file", "/other"].map(below), [""; 2]);
     }
 }

@@ -14,7 +14,12 @@ fn drained_nodes_stay_empty_until_cancelled() {
     let later = add_disk(&mut config, NodeId(3), 100);
     assert_eq!(fill(&mut config), 100);
     let mut config = crate::planner::balanced(&config);
-    assert!(config.is_vacant(THIRD) && config.is_drained(later) && !config.leaves(later) && config.is_at_rest());
+    assert!(
+        config.is_vacant(THIRD)
+            && config.is_drained(later)
+            && !config.leaves(later)
+            && config.is_at_rest()
+    );
     assert!(drain(&mut config, THIRD, false));
     assert!(!crate::planner::balanced(&config).is_vacant(THIRD));
 }
@@ -25,7 +30,13 @@ fn drained_disks_leave_at_once() {
     assert!(drain(&mut config, Drainee::Disk(DiskId(1)), true));
     sync_all(&mut config);
     assert!(config.disks.contains_key(&DiskId(1)));
-    run(&mut config, Command::DiskLeave { disk: DiskId(1), leave: true });
+    run(
+        &mut config,
+        Command::DiskLeave {
+            disk: DiskId(1),
+            leave: true,
+        },
+    );
     assert!(!config.disks.contains_key(&DiskId(1)));
 }
 
@@ -42,7 +53,10 @@ fn cancelled_drains_keep_the_old_copies() {
 fn impossible_drains_change_nothing() {
     assert!(!drain(&mut pooled(&[100; 3], None), THIRD, true));
     let mut config = shrinkable(&[100; 3]);
-    assert!(!drain(&mut config, Drainee::Node(NodeId(9)), true) && !drain(&mut config, Drainee::Disk(DiskId(9)), false));
+    assert!(
+        !drain(&mut config, Drainee::Node(NodeId(9)), true)
+            && !drain(&mut config, Drainee::Disk(DiskId(9)), false)
+    );
     fill(&mut config);
     assert!(!drain(&mut config, THIRD, true));
 }

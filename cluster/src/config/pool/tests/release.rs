@@ -10,7 +10,15 @@ fn all(config: &Config) -> VecSet<MirrorId> {
 }
 
 fn create_other(config: &mut Config, limit: Option<u64>) {
-    assert!(run(config, Command::Pool(PoolCommand::Create { name: "b".into(), uuid: [3; 16], copies: 2, limit })));
+    assert!(run(
+        config,
+        Command::Pool(PoolCommand::Create {
+            name: "b".into(),
+            uuid: [3; 16],
+            copies: 2,
+            limit
+        })
+    ));
 }
 
 #[test]
@@ -21,8 +29,18 @@ fn released_space_serves_other_file_systems() {
     let (mirrors, size) = (config.releasable(FS), config.size_of(FS));
     let blocks = config.blocks_in(&mirrors);
     assert!(release(&mut config, mirrors.clone()));
-    assert!(mirrors.iter().all(|mirror| config.is_released(*mirror)) && !config.is_released(MirrorId(config.next.mirror)));
-    assert_eq!((config.size_of(FS), config.space_for(OTHER), config.space_soon_for(OTHER)), (size - blocks, 0, blocks));
+    assert!(
+        mirrors.iter().all(|mirror| config.is_released(*mirror))
+            && !config.is_released(MirrorId(config.next.mirror))
+    );
+    assert_eq!(
+        (
+            config.size_of(FS),
+            config.space_for(OTHER),
+            config.space_soon_for(OTHER)
+        ),
+        (size - blocks, 0, blocks)
+    );
     clear_waste(&mut config);
     assert_eq!(config.space_for(OTHER), blocks);
 }
@@ -32,13 +50,23 @@ fn slow_zeroing_costs_no_space() {
     let mut config = shrinkable(&[100; 3]);
     let (all, mirrors) = (fill(&mut config), config.releasable(FS));
     release(&mut config, mirrors);
-    config.disks.values_mut().for_each(|disk| _ = disk.waste.remove(0));
+    config
+        .disks
+        .values_mut()
+        .for_each(|disk| _ = disk.waste.remove(0));
     assert!(config.space_for(FS) > 0 && config.is_early_to_extend(FS));
-    config.disks.values_mut().take(2).for_each(|disk| disk.waste.clear());
+    config
+        .disks
+        .values_mut()
+        .take(2)
+        .for_each(|disk| disk.waste.clear());
     while !config.is_early_to_extend(FS) {
         assert!(extend(&mut config));
     }
-    assert!(config.size_of(FS) > all * REGION / 5, "writers wait only when the space is at stake");
+    assert!(
+        config.size_of(FS) > all * REGION / 5,
+        "writers wait only when the space is at stake"
+    );
     clear_waste(&mut config);
     assert_eq!(fill(&mut config), all);
 }
@@ -46,22 +74,38 @@ fn slow_zeroing_costs_no_space() {
 #[test]
 fn releases_count_only_in_their_epoch() {
     let mut config = shrinkable(&[100; 3]);
-    let late = Command::Pool(PoolCommand::Release { revision: config.revision(), mirrors: all(&config) });
+    let late = Command::Pool(PoolCommand::Release {
+        revision: config.revision(),
+        mirrors: all(&config),
+    });
     let before = config.clone();
     release(&mut config, VecSet::new());
     run(&mut config, late);
-    assert_eq!(config, Config { epoch: before.epoch.next(), ..before });
+    assert_eq!(
+        config,
+        Config {
+            epoch: before.epoch.next(),
+            ..before
+        }
+    );
 }
 
 #[test]
 fn first_unsettled_and_reserved_mirrors_stay() {
     let mut config = shrinkable(&[100; 3]);
     extend(&mut config);
-    config.apply(&Command::FsCreate { name: "b".into(), uuid: [3; 16], copies: 2, blocks: Some(20 * REGION) });
+    config.apply(&Command::FsCreate {
+        name: "b".into(),
+        uuid: [3; 16],
+        copies: 2,
+        blocks: Some(20 * REGION),
+    });
     run(&mut config, Command::FsFormatted { fs: OTHER });
     down(&mut config, NodeId(3));
     let mut staying = config.mirrors.clone();
-    staying.retain(|id, mirror| id.0 == 1 || mirror.fs == OTHER || mirror.members.iter().any(|copy| copy.disk == DiskId(3)));
+    staying.retain(|id, mirror| {
+        id.0 == 1 || mirror.fs == OTHER || mirror.members.iter().any(|copy| copy.disk == DiskId(3))
+    });
     assert!(staying.len() < config.mirrors.len());
     let mirrors = all(&config);
     release(&mut config, mirrors);
@@ -73,12 +117,19 @@ fn fresh_extensions_are_kept() {
     let mut config = shrinkable(&[4000; 3]);
     let mut before = all(&config);
     while extend(&mut config) {
-        assert_eq!(config.dispensable(FS, &all(&config) - &before), VecSet::new());
+        assert_eq!(
+            config.dispensable(FS, &all(&config) - &before),
+            VecSet::new()
+        );
         before = all(&config);
     }
     let mirrors = config.dispensable(FS, config.releasable(FS));
     release(&mut config, mirrors);
-    assert_eq!(config.size_of(FS) / REGION, 60, "the first mirror and one extension");
+    assert_eq!(
+        config.size_of(FS) / REGION,
+        60,
+        "the first mirror and one extension"
+    );
 }
 
 #[test]

@@ -3,7 +3,12 @@
 use super::*;
 
 fn enable(config: &mut Config) -> bool {
-    run(config, Command::Pool(PoolCommand::EnableSafeguards(config.nodes.keys().copied().collect())))
+    run(
+        config,
+        Command::Pool(PoolCommand::EnableSafeguards(
+            config.nodes.keys().copied().collect(),
+        )),
+    )
 }
 
 /// Loses the only current copy of the mirrors on n2 and n3, and brings the older one into service.
@@ -11,15 +16,37 @@ fn revert(config: &mut Config) {
     down(config, NodeId(2));
     down(config, NodeId(3));
     up(config, NodeId(2));
-    assert!(run(config, Command::NodeRemove { node: NodeId(3), accept_loss: true }));
-    let all = config.mirrors.iter().flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk)));
+    assert!(run(
+        config,
+        Command::NodeRemove {
+            node: NodeId(3),
+            accept_loss: true
+        }
+    ));
+    let all = config
+        .mirrors
+        .iter()
+        .flat_map(|(id, mirror)| mirror.members.iter().map(|copy| (*id, copy.disk)));
     let copies = all.collect();
-    run(config, Command::MembersSynced { copies, epoch: config.epoch });
+    run(
+        config,
+        Command::MembersSynced {
+            copies,
+            epoch: config.epoch,
+        },
+    );
 }
 
 fn add_empty_disk(config: &mut Config) -> DiskId {
     let disk = DiskId(config.next.disk);
-    assert!(run(config, Command::DiskAdd { node: NodeId(1), uuid: [100 + disk.0 as u8; 16], blocks: 100 * REGION }));
+    assert!(run(
+        config,
+        Command::DiskAdd {
+            node: NodeId(1),
+            uuid: [100 + disk.0 as u8; 16],
+            blocks: 100 * REGION
+        }
+    ));
     disk
 }
 
@@ -31,17 +58,31 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
     revert(&mut config);
     let (suspects, epoch) = (config.suspects(FS), config.epoch);
     assert_eq!(suspects.len(), 1);
-    let bytes = config.append_sections(postcard::to_allocvec(&config).unwrap()).unwrap();
+    let bytes = config
+        .append_sections(postcard::to_allocvec(&config).unwrap())
+        .unwrap();
     let (mut read, sections): (Config, _) = postcard::take_from_bytes(&bytes).unwrap();
     read.read_sections(sections).unwrap();
     assert_eq!(read, config);
 
-    run(&mut config, Command::Pool(PoolCommand::Repaired(FS, before)));
-    run(&mut config, Command::Pool(PoolCommand::Repaired(FsId(2), epoch)));
+    run(
+        &mut config,
+        Command::Pool(PoolCommand::Repaired(FS, before)),
+    );
+    run(
+        &mut config,
+        Command::Pool(PoolCommand::Repaired(FsId(2), epoch)),
+    );
     run(&mut config, Command::Pool(PoolCommand::Acknowledge(before)));
-    assert!(config.suspects(FS) == suspects && config.has_unacknowledged_loss(FS), "these concern other losses");
+    assert!(
+        config.suspects(FS) == suspects && config.has_unacknowledged_loss(FS),
+        "these concern other losses"
+    );
 
-    let commands = [PoolCommand::Repaired(FS, epoch), PoolCommand::Acknowledge(epoch)];
+    let commands = [
+        PoolCommand::Repaired(FS, epoch),
+        PoolCommand::Acknowledge(epoch),
+    ];
     for order in [[0, 1], [1, 0]] {
         let mut config = config.clone();
         for step in order {
@@ -57,7 +98,13 @@ fn reverted_mirrors_await_repair_and_acknowledgement() {
 #[test]
 fn reverted_snapshots_get_new_identities() {
     let mut config = shrinkable(&[100; 3]);
-    config.snapshots.entry(FS).or_default().add(1, crate::config::Title { uuid: [7; 16], ..Default::default() });
+    config.snapshots.entry(FS).or_default().add(
+        1,
+        crate::config::Title {
+            uuid: [7; 16],
+            ..Default::default()
+        },
+    );
     revert(&mut config);
     assert_ne!(config.snapshots_of(FS).all[0].title.uuid, [7; 16]);
 }
@@ -65,9 +112,15 @@ fn reverted_snapshots_get_new_identities() {
 #[test]
 fn safeguards_need_all_nodes() {
     let mut config = shrinkable(&[100; 3]);
-    assert!(!run(&mut config, Command::Pool(PoolCommand::EnableSafeguards([NodeId(1), NodeId(2)].into()))));
+    assert!(!run(
+        &mut config,
+        Command::Pool(PoolCommand::EnableSafeguards([NodeId(1), NodeId(2)].into()))
+    ));
     revert(&mut config);
-    assert!(!config.has_safeguards() && !config.keeps_remains(FS), "older daemons must reach the same state");
+    assert!(
+        !config.has_safeguards() && !config.keeps_remains(FS),
+        "older daemons must reach the same state"
+    );
 }
 
 #[test]

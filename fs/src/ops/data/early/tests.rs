@@ -28,17 +28,43 @@ struct Pair {
 impl Pair {
     async fn new(blocks: u32) -> Pair {
         let scene = Scene::new(&[blocks]).await;
-        let other = FileSystem::mount(Arc::new(scene.fs.memory().clone()), clock()).await.unwrap();
-        let ino = scene.fs.make(&ROOT, scene.fs.root(), b"shared", NewNode::File, 0o644).await.unwrap().ino;
+        let other = FileSystem::mount(Arc::new(scene.fs.memory().clone()), clock())
+            .await
+            .unwrap();
+        let ino = scene
+            .fs
+            .make(&ROOT, scene.fs.root(), b"shared", NewNode::File, 0o644)
+            .await
+            .unwrap()
+            .ino;
         scene.fs.memory().set_open_elsewhere(ino.object(), true);
-        Pair { scene, other, ino, bytes: Vec::new() }
+        Pair {
+            scene,
+            other,
+            ino,
+            bytes: Vec::new(),
+        }
     }
 
     /// Returns whether the write has sent early data.
     async fn write(&mut self, node: u64, offset: u64, bytes: &[u8]) -> bool {
-        let (fs, end) = (if node == 0 { &self.scene.fs } else { &self.other }, offset as usize + bytes.len());
+        let (fs, end) = (
+            if node == 0 {
+                &self.scene.fs
+            } else {
+                &self.other
+            },
+            offset as usize + bytes.len(),
+        );
         let before = fs.memory().early_count();
-        fs.write(self.ino, At::Offset(offset), Payload::new(offset, bytes), false).await.unwrap();
+        fs.write(
+            self.ino,
+            At::Offset(offset),
+            Payload::new(offset, bytes),
+            false,
+        )
+        .await
+        .unwrap();
         self.bytes.resize(self.bytes.len().max(end), 0);
         self.bytes[offset as usize..end].copy_from_slice(bytes);
         fs.memory().early_count() > before
@@ -52,7 +78,10 @@ impl Pair {
             tokio::time::sleep(Duration::from_secs(1)).await;
             meanwhile.await;
         });
-        let (written, ()) = tokio::join!(fs.write(self.ino, At::Offset(0), Payload::new(0, bytes), false), meanwhile);
+        let (written, ()) = tokio::join!(
+            fs.write(self.ino, At::Offset(0), Payload::new(0, bytes), false),
+            meanwhile
+        );
         assert_eq!(fs.memory().early_count(), before + 1);
         written
     }
@@ -64,7 +93,11 @@ impl Pair {
 }
 
 async fn contents(fs: &FileSystem, ino: Ino) -> Vec<u8> {
-    fs.read_unnoticed(ino, 0, u32::MAX).await.unwrap().contiguous().into()
+    fs.read_unnoticed(ino, 0, u32::MAX)
+        .await
+        .unwrap()
+        .contiguous()
+        .into()
 }
 
 fn large(byte: u8) -> Vec<u8> {
@@ -82,38 +115,72 @@ async fn only_shared_writers_send_early() {
     assert!(!pair.write(0, 0, &large(1)[1..]).await);
     let (fs, before) = (pair.scene.fs.clone(), pair.scene.fs.memory().early_count());
     for at in [At::End, At::Within(0)] {
-        fs.write(pair.ino, at, Payload::new(0, &large(2)), false).await.unwrap();
+        fs.write(pair.ino, at, Payload::new(0, &large(2)), false)
+            .await
+            .unwrap();
     }
     assert_eq!(fs.memory().early_count(), before);
     fs.memory().set_open_elsewhere(pair.ino.object(), false);
-    assert_eq!([pair.write(0, 0, &large(3)).await, pair.write(0, 0, &large(3)).await], [true, false]);
+    assert_eq!(
+        [
+            pair.write(0, 0, &large(3)).await,
+            pair.write(0, 0, &large(3)).await
+        ],
+        [true, false]
+    );
 }
 
-/// The writes meet holes, old data, reserved blocks, inline data, unfinished truncations and snapshots.
+/// The writes meet holes, old data, reserved blocks, inline data, unfinished truncations and
+/// snapshots.
 #[tokio::test]
 async fn early_writes_match_a_vector() {
     for seed in 0..3 {
         let (mut pair, mut random, mut early) = (Pair::new(BLOCKS).await, Prng::new(seed), 0);
         for step in 0..40 {
             let unit = if random.below(2) == 0 { 1 } else { BS };
-            let (at, len) = (random.below(600_000) / unit * unit, (EARLY_MIN + random.below(100_000)) / unit * unit);
+            let (at, len) = (
+                random.below(600_000) / unit * unit,
+                (EARLY_MIN + random.below(100_000)) / unit * unit,
+            );
             let (fs, ino, size) = (pair.scene.fs.clone(), pair.ino, pair.bytes.len() as u64);
             match random.below(12) {
                 0 => {
                     let size = at * random.below(2);
-                    fs.set_attributes(&ROOT, ino, SetAttributes { size: Some(size), ..SetAttributes::default() }).await.unwrap();
+                    fs.set_attributes(
+                        &ROOT,
+                        ino,
+                        SetAttributes {
+                            size: Some(size),
+                            ..SetAttributes::default()
+                        },
+                    )
+                    .await
+                    .unwrap();
                     pair.bytes.resize(size as usize, 0);
                     pair.write(0, 0, b"inline").await;
                 }
-                1 => fs.allocate(ino, Allocate::Reserve, at, len, true).await.unwrap(),
+                1 => fs
+                    .allocate(ino, Allocate::Reserve, at, len, true)
+                    .await
+                    .unwrap(),
                 2 => {
-                    fs.allocate(ino, Allocate::Punch, at, len / 4, true).await.unwrap();
+                    fs.allocate(ino, Allocate::Punch, at, len / 4, true)
+                        .await
+                        .unwrap();
                     pair.bytes[at.min(size) as usize..(at + len / 4).min(size) as usize].fill(0);
                 }
                 3 if seed > 0 => drop(pair.scene.take_snapshot().await),
-                _ => early += u32::from(pair.write(step % 2, at, &some_bytes(&mut random, len)).await),
+                _ => {
+                    early += u32::from(
+                        pair.write(step % 2, at, &some_bytes(&mut random, len))
+                            .await,
+                    )
+                }
             }
-            assert!(contents(&fs, ino).await == pair.bytes, "seed {seed}, step {step}");
+            assert!(
+                contents(&fs, ino).await == pair.bytes,
+                "seed {seed}, step {step}"
+            );
         }
         assert!(early > 15, "{early}");
         pair.scene.fs.trim(pair.ino, usize::MAX).await.unwrap();
@@ -132,18 +199,39 @@ fn a_crash_keeps_old_or_new_data() {
             pair.write(0, at * BS, &blocks(1, 1)).await;
         }
         pair.write(0, 400 * BS, &blocks(64, 1)).await;
-        assert!(pair.scene.fs.inode(pair.ino).await.unwrap().root().unwrap().level() > 0);
+        assert!(
+            pair.scene
+                .fs
+                .inode(pair.ino)
+                .await
+                .unwrap()
+                .root()
+                .unwrap()
+                .level()
+                > 0
+        );
         let before = pair.scene.record();
         assert!(pair.write(0, 170 * BS, &blocks(250, 2)).await);
         let graph = Graph::new(&pair.scene.fs.memory().recorded());
         // One block gets its last contents, with only the versions that these must come after.
-        let all = graph.versions.iter().zip(0..).filter(|(version, _)| version.operation > 0 && !version.is_free());
-        let lasts = cluster::VecMap::from_iter(all.map(|(version, number)| (version.block, number)));
-        let states = lasts.into_values().map(|last| graph.closure([last])).chain((0..8).map(|seed| graph.random_closed(seed)));
+        let all = graph
+            .versions
+            .iter()
+            .zip(0..)
+            .filter(|(version, _)| version.operation > 0 && !version.is_free());
+        let lasts =
+            cluster::VecMap::from_iter(all.map(|(version, number)| (version.block, number)));
+        let states = lasts
+            .into_values()
+            .map(|last| graph.closure([last]))
+            .chain((0..8).map(|seed| graph.random_closed(seed)));
         for durable in states {
             let crashed = pair.scene.crashed(&before, &graph, &durable);
             let bytes = contents(&crashed.fs, pair.ino).await;
-            assert!(bytes.len() == pair.bytes.len() && !bytes.contains(&0), "a block has neither old nor new data");
+            assert!(
+                bytes.len() == pair.bytes.len() && !bytes.contains(&0),
+                "a block has neither old nor new data"
+            );
             assert!(crashed.fs.report().await.is_sound());
         }
     });
@@ -167,27 +255,56 @@ async fn data_before_a_snapshot_is_written_again() {
     let mut pair = Pair::new(BLOCKS).await;
     pair.write(0, 0, &large(1)).await;
     let disk = pair.scene.fs.memory();
-    pair.write_around(&large(2), async { _ = disk.take_snapshot(Title::default()) }).await.unwrap();
+    pair.write_around(&large(2), async {
+        _ = disk.take_snapshot(Title::default())
+    })
+    .await
+    .unwrap();
     pair.check(&large(2)).await;
     let blocks = pair.scene.blocks_of(pair.ino, Kind::Data);
-    assert!(disk.with_timeline(|timeline| blocks.iter().all(|block| timeline.counters.get(block) == Some(&2))));
+    assert!(disk.with_timeline(|timeline| {
+        blocks
+            .iter()
+            .all(|block| timeline.counters.get(block) == Some(&2))
+    }));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_link_leaks_nothing() {
     let mut pair = Pair::new(BLOCKS).await;
     pair.write(0, 0, &large(1)).await;
-    let (fs, terms) = (&pair.scene.fs, Terms { allowed: &|| false, ..Terms::NONE });
-    assert!(fs.write_with(pair.ino, At::Offset(0), Payload::new(0, &large(2)), terms).await.is_err());
+    let (fs, terms) = (
+        &pair.scene.fs,
+        Terms {
+            allowed: &|| false,
+            ..Terms::NONE
+        },
+    );
+    assert!(
+        fs.write_with(pair.ino, At::Offset(0), Payload::new(0, &large(2)), terms)
+            .await
+            .is_err()
+    );
     assert_eq!(fs.memory().early_count(), 1);
     pair.check(&large(1)).await;
-    assert!(!pair.write(0, 0, &large(1)).await, "a refusal ends the early data");
+    assert!(
+        !pair.write(0, 0, &large(1)).await,
+        "a refusal ends the early data"
+    );
     let remove = async {
-        pair.other.memory().set_open_elsewhere(pair.ino.object(), false);
-        pair.other.unlink(&ROOT, pair.other.root(), b"shared").await.unwrap();
+        pair.other
+            .memory()
+            .set_open_elsewhere(pair.ino.object(), false);
+        pair.other
+            .unlink(&ROOT, pair.other.root(), b"shared")
+            .await
+            .unwrap();
         pair.other.free_removed().await;
     };
-    assert_eq!(pair.write_around(&large(2), remove).await, Err(FsError::Stale));
+    assert_eq!(
+        pair.write_around(&large(2), remove).await,
+        Err(FsError::Stale)
+    );
     assert_eq!(pair.scene.fs.report().await.issues, []);
 }
 
@@ -198,7 +315,14 @@ async fn a_full_file_system_still_overwrites() {
         let mut pair = Pair::new(1000).await;
         let (fs, mut count) = (pair.scene.fs.clone(), 0);
         pair.write(0, 0, &vec![1; 100 * BS as usize]).await;
-        while fs.inode(pair.ino).await.unwrap().root().unwrap().fits(u64::MAX, 16) {
+        while fs
+            .inode(pair.ino)
+            .await
+            .unwrap()
+            .root()
+            .unwrap()
+            .fits(u64::MAX, 16)
+        {
             count += 1;
             pair.write(0, (100 + 2 * count) * BS, &[1]).await;
         }
@@ -216,7 +340,11 @@ async fn a_full_file_system_still_overwrites() {
 async fn filling_a_reservation_needs_no_space() {
     for has_snapshot in [false, true] {
         let mut pair = Pair::new(BLOCKS).await;
-        pair.scene.fs.allocate(pair.ino, Allocate::Reserve, 0, 8 * EARLY_MIN, false).await.unwrap();
+        pair.scene
+            .fs
+            .allocate(pair.ino, Allocate::Reserve, 0, 8 * EARLY_MIN, false)
+            .await
+            .unwrap();
         pair.write(0, 0, &large(1)).await;
         if has_snapshot {
             pair.scene.take_snapshot().await;
@@ -225,53 +353,95 @@ async fn filling_a_reservation_needs_no_space() {
         for n in 1..8 {
             early += u32::from(pair.write(n % 2, n * EARLY_MIN, &large(2)).await);
         }
-        assert!(pair.scene.used().await < before + 8, "the writes have taken {} blocks", pair.scene.used().await - before);
+        assert!(
+            pair.scene.used().await < before + 8,
+            "the writes have taken {} blocks",
+            pair.scene.used().await - before
+        );
         assert_eq!(early, if has_snapshot { 1 } else { 6 });
         pair.check(&pair.bytes).await;
         pair.scene.verify("filled").await;
     }
 }
 
-/// A crash leaves the early data beside the blocks that it was to replace, and both have the same tags.
+/// A crash leaves the early data beside the blocks that it was to replace, and both have the same
+/// tags.
 #[tokio::test]
 async fn leaked_early_data_prevents_no_repair() {
-    for (kind, is_newer) in [(Kind::Extents, true), (Kind::Extents, false), (Kind::Inode, true), (Kind::Inode, false)] {
+    for (kind, is_newer) in [
+        (Kind::Extents, true),
+        (Kind::Extents, false),
+        (Kind::Inode, true),
+        (Kind::Inode, false),
+    ] {
         let mut pair = Pair::new(BLOCKS).await;
         for at in (0..300).step_by(2).chain((1..300).step_by(2)) {
             pair.write(0, at * BS, &[1; BS as usize]).await;
         }
         let (fs, ino) = (pair.scene.fs.clone(), pair.ino);
         let tag = fs.inode(ino).await.unwrap().tag(Kind::Data, 10);
-        let leaked = fs.disk().send_early(ino.block(), tag, large(2).into()).await.unwrap();
+        let leaked = fs
+            .disk()
+            .send_early(ino.block(), tag, large(2).into())
+            .await
+            .unwrap();
         let blocks = leaked.extents().iter().flat_map(|blocks| blocks.blocks());
-        fs.memory().with_timeline(|timeline| timeline.counters.extend(blocks.map(|block| (block, 2 * u64::from(is_newer)))));
+        fs.memory().with_timeline(|timeline| {
+            timeline
+                .counters
+                .extend(blocks.map(|block| (block, 2 * u64::from(is_newer))))
+        });
         leaked.linked();
         drop(leaked);
-        pair.scene.blocks_of(ino, kind).into_iter().for_each(|block| fs.memory().damage(block));
+        pair.scene
+            .blocks_of(ino, kind)
+            .into_iter()
+            .for_each(|block| fs.memory().damage(block));
         assert_eq!(fs.repair_all().await.unwrap().issues, []);
         pair.bytes[10 * BS as usize..][..EARLY_MIN as usize].fill(1 + u8::from(is_newer));
         assert!(contents(&fs, ino).await == pair.bytes);
     }
 }
 
-/// Each early overwrite frees blocks that the next ones use again. So a reverted tree can point to another place of its own file.
+/// Each early overwrite frees blocks that the next ones use again. So a reverted tree can point to
+/// another place of its own file.
 #[tokio::test]
 async fn reverted_pointers_reach_no_other_place() {
     let mut pair = Pair::new(BLOCKS).await;
     pair.write(0, 0, &large(1)).await;
     let (fs, ino) = (pair.scene.fs.clone(), pair.ino);
     let inode = fs.inode(ino).await.unwrap();
-    let runs = extent::map(Source::disk(fs.disk()), &inode, 0, 2).await.unwrap();
-    fs.memory().overwrite(runs[0].block(1), inode.tag(Kind::Data, 900), vec![2; BS as usize].into());
+    let runs = extent::map(Source::disk(fs.disk()), &inode, 0, 2)
+        .await
+        .unwrap();
+    fs.memory().overwrite(
+        runs[0].block(1),
+        inode.tag(Kind::Data, 900),
+        vec![2; BS as usize].into(),
+    );
     fs.memory().set_awaits_repair(true);
-    let read = async |at| fs.read_unnoticed(ino, at * BS, 1).await.map(|data| data.contiguous()[0]);
+    let read = async |at| {
+        fs.read_unnoticed(ino, at * BS, 1)
+            .await
+            .map(|data| data.contiguous()[0])
+    };
     assert!(read(1).await.is_err_and(|error| error.is_damage()));
-    assert!(fs.write(ino, At::Offset(BS), Payload::new(BS, &[3]), false).await.is_err_and(|error| error.is_damage()));
+    assert!(
+        fs.write(ino, At::Offset(BS), Payload::new(BS, &[3]), false)
+            .await
+            .is_err_and(|error| error.is_damage())
+    );
     let punch = async |from, len| fs.allocate(ino, Allocate::Punch, from, len, true).await;
-    for freed in [fs.truncate(ino, BS).await.map(drop), punch(BS, BS).await, punch(BS + 1, 1).await] {
+    for freed in [
+        fs.truncate(ino, BS).await.map(drop),
+        punch(BS, BS).await,
+        punch(BS + 1, 1).await,
+    ] {
         assert!(freed.is_err_and(|error| error.is_damage()));
     }
-    fs.write(ino, At::Offset(2 * BS), Payload::new(2 * BS, &[3]), false).await.unwrap();
+    fs.write(ino, At::Offset(2 * BS), Payload::new(2 * BS, &[3]), false)
+        .await
+        .unwrap();
     assert_eq!([read(0).await, read(2).await], [Ok(1), Ok(3)]);
     fs.repair_all().await.unwrap();
     fs.memory().set_awaits_repair(false);

@@ -1,5 +1,5 @@
-//! Damages random blocks of a small file system. Whatever the damage, nothing may panic or run forever, and no check or repair
-//! may add damage.
+//! Damages random blocks of a small file system. Whatever the damage, nothing may panic or run
+//! forever, and no check or repair may add damage.
 //!
 //! `FS_DAMAGE_SEEDS=100..2100 cargo test --release random_damage` runs a different range of seeds.
 //! `FS_DAMAGE_FILES` sets the size of the image.
@@ -35,19 +35,39 @@ async fn images() -> (Image, Image) {
         let dir = dirs[i * 7 % dirs.len()];
         let name = format!("{i:0>60}");
         if i % 12 == 0 {
-            dirs.push(fs.make(&ROOT, dir, name.as_bytes(), NewNode::Directory, 0o755).await.unwrap().ino);
+            dirs.push(
+                fs.make(&ROOT, dir, name.as_bytes(), NewNode::Directory, 0o755)
+                    .await
+                    .unwrap()
+                    .ino,
+            );
             continue;
         }
-        let file = fs.make(&ROOT, dir, name.as_bytes(), NewNode::File, 0o644).await.unwrap().ino;
+        let file = fs
+            .make(&ROOT, dir, name.as_bytes(), NewNode::File, 0o644)
+            .await
+            .unwrap()
+            .ino;
         // Most files are small. Some have a tree of extents, because every second block is a hole.
         let blocks = if i % 50 == 1 { 150 } else { 1 };
         for block in 0..blocks {
             let data = vec![i as u8; 100 + i * 13 % 5000];
-            fs.write(file, At::Offset(block * 2 * BLOCK_SIZE as u64), Payload::new(0, &data), false).await.unwrap();
+            fs.write(
+                file,
+                At::Offset(block * 2 * BLOCK_SIZE as u64),
+                Payload::new(0, &data),
+                false,
+            )
+            .await
+            .unwrap();
         }
         if i % 5 == 0 {
-            fs.set_xattr(file, b"user.x", &vec![7; i % 600 * 9], SetMode::Any).await.unwrap();
-            fs.link(file, dirs[i % dirs.len()], format!("link{i}").as_bytes()).await.unwrap();
+            fs.set_xattr(file, b"user.x", &vec![7; i % 600 * 9], SetMode::Any)
+                .await
+                .unwrap();
+            fs.link(file, dirs[i % dirs.len()], format!("link{i}").as_bytes())
+                .await
+                .unwrap();
         }
         if i == files() / 3 * 2 {
             older = Some(fs.memory().image());
@@ -68,7 +88,9 @@ async fn read_all(fs: &FileSystem) -> Files {
             entries.push(entry);
             entries.len() < 10_000
         };
-        let _ = fs.read_directory_unnoticed(dir, 2, &mut sink, Detail::Attributes).await;
+        let _ = fs
+            .read_directory_unnoticed(dir, 2, &mut sink, Detail::Attributes)
+            .await;
         for entry in entries {
             let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
             if entry.kind == FileKind::Directory {
@@ -101,7 +123,11 @@ fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Prng) ->
             3 => {
                 for _ in 0..=random.below(8) {
                     // Most fields are at the beginning.
-                    let most = if random.below(2) == 0 { 256 } else { BLOCK_SIZE as u64 };
+                    let most = if random.below(2) == 0 {
+                        256
+                    } else {
+                        BLOCK_SIZE as u64
+                    };
                     bytes[random.below(most) as usize] = random.below(256) as u8;
                 }
             }
@@ -113,7 +139,11 @@ fn damage(disk: &MemoryDisk, image: &Image, older: &Image, random: &mut Prng) ->
                 }
                 None => bytes.fill(0),
             },
-            _ => bytes = image[&blocks[random.below(blocks.len() as u64) as usize]].1.to_vec(),
+            _ => {
+                bytes = image[&blocks[random.below(blocks.len() as u64) as usize]]
+                    .1
+                    .to_vec()
+            }
         }
         hit.push(tag.owner);
         disk.overwrite(block, *tag, Bytes::from(bytes));
@@ -130,15 +160,29 @@ async fn survive(seed: u64, image: &Image, older: &Image) -> bool {
     let fs = FileSystem::open_damaged(Arc::new(disk.clone()), clock()).await;
     let before = read_all(&fs).await;
     let found = fs.report().await;
-    let left = fs.repair_all().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    let left = fs
+        .repair_all()
+        .await
+        .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     let has_key = fs.superblock().hash_key != [0; 16];
-    assert!(left.is_sound() || !is_known || !has_key, "seed {seed}: the repair leaves {:?}", left.issues);
+    assert!(
+        left.is_sound() || !is_known || !has_key,
+        "seed {seed}: the repair leaves {:?}",
+        left.issues
+    );
     let after = read_all(&fs).await;
     for (path, (ino, data)) in &before {
         if after.get(path).is_none_or(|(_, now)| now != data) {
-            // Damage with a valid checksum may cost an intact file its path, but never its contents.
-            let now = fs.read_unnoticed(*ino, 0, 2 << 20).await.map(|now| now.contiguous());
-            assert!(!is_known && (hit.contains(&ino.0) || now.as_ref() == Ok(data)), "seed {seed}: the repair has lost {path}");
+            // Damage with a valid checksum may cost an intact file its path, but never its
+            // contents.
+            let now = fs
+                .read_unnoticed(*ino, 0, 2 << 20)
+                .await
+                .map(|now| now.contiguous());
+            assert!(
+                !is_known && (hit.contains(&ino.0) || now.as_ref() == Ok(data)),
+                "seed {seed}: the repair has lost {path}"
+            );
         }
     }
     !found.is_sound()
@@ -154,5 +198,8 @@ async fn checks_and_repairs_survive_random_damage() {
     for seed in seeds.clone() {
         damaged += u64::from(survive(seed, &image, &older).await);
     }
-    assert!(damaged * 4 > seeds.end - seeds.start, "only {damaged} seeds do any damage");
+    assert!(
+        damaged * 4 > seeds.end - seeds.start,
+        "only {damaged} seeds do any damage"
+    );
 }

@@ -1,14 +1,15 @@
 //! Keeps all cores awake, without taking time from other work.
 //!
-//! Each FUSE request wakes two threads. Waking a sleeping core takes longer than most requests, by a factor that depends on the
-//! machine. A server that polls avoids it, so the ratios would compare machines instead of file systems.
+//! Each FUSE request wakes two threads. Waking a sleeping core takes longer than most requests, by
+//! a factor that depends on the machine. A server that polls avoids it, so the ratios would compare
+//! machines instead of file systems.
 //!
-//! The threads that spin belong to an idle control group, which every other thread displaces at once. `SCHED_IDLE` would not do:
-//! it counts only within a thread's own group, and the servers run in other sessions or units. `/dev/cpu_dma_latency` has no effect
-//! in a virtual machine.
+//! The threads that spin belong to an idle control group, which every other thread displaces at
+//! once. `SCHED_IDLE` would not do: it counts only within a thread's own group, and the servers run
+//! in other sessions or units. `/dev/cpu_dma_latency` has no effect in a virtual machine.
 //!
-//! The spinners are a process of their own, which removes the group when its input closes. So it also cleans up after a `bench`
-//! that was killed.
+//! The spinners are a process of their own, which removes the group when its input closes. So it
+//! also cleans up after a `bench` that was killed.
 
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
@@ -30,12 +31,23 @@ impl Spinners {
     pub(crate) fn start() -> io::Result<Spinners> {
         let mut command = Command::new(std::env::current_exe()?);
         // Ctrl-C must not reach the process.
-        command.arg("--spin").process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .arg("--spin")
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut spinners = Spinners(command.spawn()?);
-        let said = spinners.0.stdout.take().and_then(|output| BufReader::new(output).lines().next()).transpose()?;
+        let said = spinners
+            .0
+            .stdout
+            .take()
+            .and_then(|output| BufReader::new(output).lines().next())
+            .transpose()?;
         match said {
             Some(line) if line == READY => Ok(spinners),
-            reason => Err(io::Error::other(reason.unwrap_or_else(|| "the spinners have ended".into()))),
+            reason => Err(io::Error::other(
+                reason.unwrap_or_else(|| "the spinners have ended".into()),
+            )),
         }
     }
 }
@@ -49,11 +61,17 @@ impl Drop for Spinners {
 
 /// The life of the spinners' process. Its one line of output says whether they run.
 pub(crate) fn spin() {
-    let Some(root) = ROOTS.map(Path::new).into_iter().find(|root| root.join("cgroup.procs").exists()) else {
+    let Some(root) = ROOTS
+        .map(Path::new)
+        .into_iter()
+        .find(|root| root.join("cgroup.procs").exists())
+    else {
         return println!("this machine has no control groups");
     };
     let group = root.join(format!("bench-idle-{}", std::process::id()));
-    let joined = fs::create_dir(&group).and_then(|()| fs::write(group.join("cpu.idle"), "1")).and_then(|()| join(&group));
+    let joined = fs::create_dir(&group)
+        .and_then(|()| fs::write(group.join("cpu.idle"), "1"))
+        .and_then(|()| join(&group));
     match joined.and_then(|()| spin_on_each_core()) {
         Ok(()) => {
             println!("{READY}");
@@ -77,7 +95,8 @@ fn spin_on_each_core() -> io::Result<()> {
         // A new thread inherits the cores of its parent.
         sched_setaffinity(THIS_THREAD, &only)?;
         std::thread::Builder::new().spawn(|| {
-            // The scheduler gives an idle group a slice now and then, or when another thread yields. This hands it back.
+            // The scheduler gives an idle group a slice now and then, or when another thread
+            // yields. This hands it back.
             loop {
                 std::thread::yield_now();
             }

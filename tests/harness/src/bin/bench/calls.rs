@@ -4,7 +4,8 @@ use harness::cluster::clock;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The median is exact to this many binary digits, or 1.6 %. So the memory does not grow with the number of calls.
+/// The median is exact to this many binary digits, or 1.6 %. So the memory does not grow with the
+/// number of calls.
 const DIGITS: u32 = 7;
 
 /// The calls of one job, in one program or in several.
@@ -20,7 +21,12 @@ pub(crate) struct Calls {
 impl Calls {
     /// Starts the time that the rate refers to. It ends with the last call.
     pub(crate) fn since(begun: Duration) -> Calls {
-        Calls { begun, ended: begun, longest: Duration::ZERO, steps: BTreeMap::new() }
+        Calls {
+            begun,
+            ended: begun,
+            longest: Duration::ZERO,
+            steps: BTreeMap::new(),
+        }
     }
 
     /// Times a call that counts for the rate.
@@ -53,7 +59,10 @@ impl Calls {
 
     /// Adds the calls of a program that has run at the same time.
     pub(crate) fn join(mut self, other: Calls) -> Calls {
-        other.steps.into_iter().for_each(|(nanos, steps)| *self.steps.entry(nanos).or_default() += steps);
+        other
+            .steps
+            .into_iter()
+            .for_each(|(nanos, steps)| *self.steps.entry(nanos).or_default() += steps);
         Calls {
             begun: self.begun.min(other.begun),
             ended: self.ended.max(other.ended),

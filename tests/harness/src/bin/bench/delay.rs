@@ -1,6 +1,7 @@
 //! A switch in user space that delays each frame. It needs no `netem`, which small kernels lack.
 //!
-//! It takes the place of the bridge in the namespace of a `pulsar dev up --netns` cluster, until it is dropped.
+//! It takes the place of the bridge in the namespace of a `pulsar dev up --netns` cluster, until it
+//! is dropped.
 
 use harness::cluster::clock;
 use nix::libc;
@@ -40,8 +41,12 @@ impl Switch {
         if !(0.0..=100.0).contains(&round_trip_ms) {
             return Err("--delay takes a number from 0 to 100".into());
         }
-        let failed = |e: io::Error| format!("cannot delay the frames in {}: {e}", namespace.display());
-        let (file, one_way) = (File::open(namespace).map_err(failed)?, Duration::from_secs_f64(round_trip_ms / 2e3));
+        let failed =
+            |e: io::Error| format!("cannot delay the frames in {}: {e}", namespace.display());
+        let (file, one_way) = (
+            File::open(namespace).map_err(failed)?,
+            Duration::from_secs_f64(round_trip_ms / 2e3),
+        );
         let (is_stopped, (tell, started)) = (Arc::new(AtomicBool::new(false)), mpsc::channel());
         let stop = is_stopped.clone();
         let thread = std::thread::spawn(move || match take_over(&file) {
@@ -54,8 +59,15 @@ impl Switch {
             }
             Err(e) => drop(tell.send(Err(e))),
         });
-        started.recv().map_err(io::Error::other).and_then(|started| started).map_err(failed)?;
-        Ok(Switch { is_stopped, thread: Some(thread) })
+        started
+            .recv()
+            .map_err(io::Error::other)
+            .and_then(|started| started)
+            .map_err(failed)?;
+        Ok(Switch {
+            is_stopped,
+            thread: Some(thread),
+        })
     }
 }
 
@@ -69,7 +81,11 @@ impl Drop for Switch {
 fn ip(args: &[&str]) -> io::Result<String> {
     let output = Command::new("ip").args(args).output()?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(io::Error::other(text(&output.stderr))) }
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(io::Error::other(text(&output.stderr)))
+    }
 }
 
 /// Moves this thread into the namespace, opens the bridge's ports, and stops the bridge.
@@ -77,22 +93,35 @@ fn take_over(namespace: &File) -> io::Result<Vec<OwnedFd>> {
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
     nix::sys::prctl::set_timerslack(1)?;
     let links = ip(&["-oneline", "link", "show", "master", BRIDGE])?;
-    let indexes = links.lines().filter_map(|line| line.split(':').next()?.parse().ok());
+    let indexes = links
+        .lines()
+        .filter_map(|line| line.split(':').next()?.parse().ok());
     let ports = indexes.map(open_port).collect::<io::Result<_>>()?;
     restore_after_this_thread()?;
     ip(&["link", "set", BRIDGE, "down"])?;
     Ok(ports)
 }
 
-/// Starts a process that restores the bridge if a signal ends this program. The nodes would stay cut off otherwise.
+/// Starts a process that restores the bridge if a signal ends this program. The nodes would stay
+/// cut off otherwise.
 fn restore_after_this_thread() -> io::Result<()> {
     let script = format!("trap 'ip link set {BRIDGE} up; exit' TERM; while :; do sleep 0.2; done");
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "TERM", "sh", "-c", &script]).process_group(0).stdout(Stdio::null()).spawn().map(drop)
+    command
+        .args(["--pdeathsig", "TERM", "sh", "-c", &script])
+        .process_group(0)
+        .stdout(Stdio::null())
+        .spawn()
+        .map(drop)
 }
 
 fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
-    let port = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
+    let port = socket::socket(
+        AddressFamily::Packet,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        None,
+    )?;
     let options = [
         (libc::SOL_PACKET, PACKET_VNET_HDR, 1),
         (libc::SOL_PACKET, PACKET_IGNORE_OUTGOING, 1),
@@ -101,7 +130,9 @@ fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
     ];
     for (level, name, value) in options {
         // SAFETY: the kernel reads one `int`, and `value` is one.
-        nix::errno::Errno::result(unsafe { libc::setsockopt(port.as_raw_fd(), level, name, (&raw const value).cast(), 4) })?;
+        nix::errno::Errno::result(unsafe {
+            libc::setsockopt(port.as_raw_fd(), level, name, (&raw const value).cast(), 4)
+        })?;
     }
     let address = libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as u16,
@@ -113,7 +144,13 @@ fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
         sll_addr: [0; 8],
     };
     // SAFETY: the kernel reads the address, and the length is its size.
-    let bound = unsafe { libc::bind(port.as_raw_fd(), (&raw const address).cast(), size_of_val(&address) as u32) };
+    let bound = unsafe {
+        libc::bind(
+            port.as_raw_fd(),
+            (&raw const address).cast(),
+            size_of_val(&address) as u32,
+        )
+    };
     nix::errno::Errno::result(bound)?;
     Ok(port)
 }
@@ -121,13 +158,23 @@ fn open_port(index: libc::c_int) -> io::Result<OwnedFd> {
 fn forward(ports: &[OwnedFd], one_way: Duration, is_stopped: &AtomicBool) {
     let mut queue: VecDeque<(Duration, usize, Vec<u8>)> = VecDeque::new();
     let (mut buffer, mut addresses) = (vec![0; FRAME_MAX], vec![[0; 6]; ports.len()]);
-    let mut polled: Vec<PollFd> = ports.iter().map(|port| PollFd::new(port.as_fd(), PollFlags::POLLIN)).collect();
+    let mut polled: Vec<PollFd> = ports
+        .iter()
+        .map(|port| PollFd::new(port.as_fd(), PollFlags::POLLIN))
+        .collect();
     while !is_stopped.load(Ordering::Relaxed) {
-        let wait = queue.front().map_or(IDLE, |(due, ..)| due.saturating_sub(clock()));
+        let wait = queue
+            .front()
+            .map_or(IDLE, |(due, ..)| due.saturating_sub(clock()));
         let _ = ppoll(&mut polled, Some(wait.into()), None);
-        for (from, port) in ports.iter().enumerate().filter(|(from, _)| polled[*from].any() == Some(true)) {
+        for (from, port) in ports
+            .iter()
+            .enumerate()
+            .filter(|(from, _)| polled[*from].any() == Some(true))
+        {
             while queue.len() < QUEUE_MAX
-                && let Ok(length) = socket::recv(port.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT)
+                && let Ok(length) =
+                    socket::recv(port.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT)
             {
                 addresses[from].copy_from_slice(&buffer[HEADER + 6..HEADER + 12]);
                 queue.push_back((clock() + one_way, from, buffer[..length].to_vec()));
@@ -135,8 +182,12 @@ fn forward(ports: &[OwnedFd], one_way: Duration, is_stopped: &AtomicBool) {
         }
         let now = clock();
         for (_, from, frame) in queue.drain(..queue.partition_point(|(due, ..)| *due <= now)) {
-            let known = addresses.iter().position(|address| frame.get(HEADER..HEADER + 6) == Some(address));
-            for to in (0..ports.len()).filter(|to| *to != from && known.is_none_or(|known| known == *to)) {
+            let known = addresses
+                .iter()
+                .position(|address| frame.get(HEADER..HEADER + 6) == Some(address));
+            for to in
+                (0..ports.len()).filter(|to| *to != from && known.is_none_or(|known| known == *to))
+            {
                 // A switch may drop frames.
                 let _ = socket::send(ports[to].as_raw_fd(), &frame, MsgFlags::empty());
             }

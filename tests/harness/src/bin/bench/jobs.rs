@@ -29,15 +29,26 @@ pub(crate) struct Suite {
 
 impl Suite {
     pub(crate) const fn new(name: &'static str, run: Jobs) -> Suite {
-        Suite { name, run, later: None, is_everyday: false }
+        Suite {
+            name,
+            run,
+            later: None,
+            is_everyday: false,
+        }
     }
 
     pub(crate) const fn everyday(self) -> Suite {
-        Suite { is_everyday: true, ..self }
+        Suite {
+            is_everyday: true,
+            ..self
+        }
     }
 
     pub(crate) const fn after_pause(self, later: Jobs) -> Suite {
-        Suite { later: Some(later), ..self }
+        Suite {
+            later: Some(later),
+            ..self
+        }
     }
 }
 
@@ -52,16 +63,30 @@ pub(crate) struct Figure {
 
 impl Figure {
     pub(crate) fn new(job: &'static str, value: f64, unit: Unit) -> Figure {
-        Figure { job, value, unit, longest_ms: None }
+        Figure {
+            job,
+            value,
+            unit,
+            longest_ms: None,
+        }
     }
 
     pub(crate) fn rate(job: &'static str, calls: &Calls) -> Figure {
-        Figure { job, value: calls.per_second(), unit: Unit::PerSecond, longest_ms: Some(calls.longest_ms()) }
+        Figure {
+            job,
+            value: calls.per_second(),
+            unit: Unit::PerSecond,
+            longest_ms: Some(calls.longest_ms()),
+        }
     }
 
     /// The speed of steps that each move one [`PIECE`].
     pub(crate) fn stream(job: &'static str, calls: &Calls) -> Figure {
-        Figure { value: calls.per_second() * PIECE as f64 / 1e6, unit: Unit::MegabytesPerSecond, ..Figure::rate(job, calls) }
+        Figure {
+            value: calls.per_second() * PIECE as f64 / 1e6,
+            unit: Unit::MegabytesPerSecond,
+            ..Figure::rate(job, calls)
+        }
     }
 }
 
@@ -84,7 +109,9 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("names of directories", directories),
     Suite::new("small files", small_files).everyday(),
     Suite::new("small files with fsync", durable_files),
-    Suite::new("wide tree", wide_tree).everyday().after_pause(wide_tree_after_pause),
+    Suite::new("wide tree", wide_tree)
+        .everyday()
+        .after_pause(wide_tree_after_pause),
 ];
 
 pub(crate) const BLOCK: usize = 4096;
@@ -106,17 +133,39 @@ pub(crate) struct Work<'a> {
 }
 
 impl<'a> Work<'a> {
-    pub(crate) fn new(place: &'a Place, turn: u32, effort: Effort, tree: &'a SourceTree) -> Result<Work<'a>, String> {
+    pub(crate) fn new(
+        place: &'a Place,
+        turn: u32,
+        effort: Effort,
+        tree: &'a SourceTree,
+    ) -> Result<Work<'a>, String> {
         static MADE: AtomicU32 = AtomicU32::new(0);
-        let name = format!("bench-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
+        let name = format!(
+            "bench-{}-{}",
+            std::process::id(),
+            MADE.fetch_add(1, Ordering::Relaxed)
+        );
         let dir = place.dirs[0].join(&name);
         fs::create_dir(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
         let [other, third] = [1, 2].map(|node| place.dirs.get(node).map(|dir| dir.join(&name)));
-        Ok(Work { dir, other, third, meters: place.meters.as_ref(), turn, effort, tree, wrong: Mutex::default() })
+        Ok(Work {
+            dir,
+            other,
+            third,
+            meters: place.meters.as_ref(),
+            turn,
+            effort,
+            tree,
+            wrong: Mutex::default(),
+        })
     }
 
     /// Repeats a step until the time is up, and at most `most` times.
-    pub(crate) fn repeat(&self, most: u64, mut step: impl FnMut(u64) -> io::Result<()>) -> io::Result<Calls> {
+    pub(crate) fn repeat(
+        &self,
+        most: u64,
+        mut step: impl FnMut(u64) -> io::Result<()>,
+    ) -> io::Result<Calls> {
         let mut calls = Calls::since(clock());
         for done in 0..most {
             calls.step(|| step(done))?;
@@ -127,13 +176,17 @@ impl<'a> Work<'a> {
         Ok(calls)
     }
 
-    /// Reads a new file on the other node if there is one, because the writer's daemon may have cached it.
+    /// Reads a new file on the other node if there is one, because the writer's daemon may have
+    /// cached it.
     fn read_cold(&self, job: &'static str, name: &str, piece: &[u8]) -> io::Result<Option<Figure>> {
         if let Err(e) = drop_caches() {
             eprintln!("no cold read, because the caches cannot be emptied: {e}");
             return Ok(None);
         }
-        Ok(Some(Figure::stream(job, &read_in_order(&self.other.as_ref().unwrap_or(&self.dir).join(name), piece)?)))
+        Ok(Some(Figure::stream(
+            job,
+            &read_in_order(&self.other.as_ref().unwrap_or(&self.dir).join(name), piece)?,
+        )))
     }
 }
 
@@ -150,25 +203,49 @@ pub(crate) fn seconds_since(begun: Duration) -> f64 {
 }
 
 /// Times a step for each item, however long they take.
-pub(crate) fn each<T>(items: impl IntoIterator<Item = T>, mut step: impl FnMut(T) -> io::Result<()>) -> io::Result<Calls> {
+pub(crate) fn each<T>(
+    items: impl IntoIterator<Item = T>,
+    mut step: impl FnMut(T) -> io::Result<()>,
+) -> io::Result<Calls> {
     let mut calls = Calls::since(clock());
-    items.into_iter().try_for_each(|item| calls.step(|| step(item)))?;
+    items
+        .into_iter()
+        .try_for_each(|item| calls.step(|| step(item)))?;
     Ok(calls)
 }
 
 /// Runs a closure in several threads, which get the numbers from 0.
-pub(crate) fn at_once<T: Send>(count: usize, run: impl Fn(usize) -> io::Result<T> + Sync) -> io::Result<Vec<T>> {
+pub(crate) fn at_once<T: Send>(
+    count: usize,
+    run: impl Fn(usize) -> io::Result<T> + Sync,
+) -> io::Result<Vec<T>> {
     let run = &run;
     std::thread::scope(|scope| {
-        let running: Vec<_> = (0..count).map(|thread| scope.spawn(move || run(thread))).collect();
-        running.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))).collect()
+        let running: Vec<_> = (0..count)
+            .map(|thread| scope.spawn(move || run(thread)))
+            .collect();
+        running
+            .into_iter()
+            .map(|thread| {
+                thread
+                    .join()
+                    .unwrap_or_else(|_| Err(io::Error::other("a thread panicked")))
+            })
+            .collect()
     })
 }
 
 /// The common rate of several threads.
-pub(crate) fn in_threads(job: &'static str, count: usize, run: impl Fn(usize) -> io::Result<Calls> + Sync) -> io::Result<Figure> {
+pub(crate) fn in_threads(
+    job: &'static str,
+    count: usize,
+    run: impl Fn(usize) -> io::Result<Calls> + Sync,
+) -> io::Result<Figure> {
     let none = Calls::since(clock());
-    Ok(Figure::rate(job, &at_once(count, run)?.into_iter().fold(none, Calls::join)))
+    Ok(Figure::rate(
+        job,
+        &at_once(count, run)?.into_iter().fold(none, Calls::join),
+    ))
 }
 
 /// Drops the kernel's caches, which needs root.
@@ -179,26 +256,35 @@ pub(crate) fn drop_caches() -> io::Result<()> {
 
 pub(crate) fn random(length: usize, seed: u64) -> Vec<u8> {
     let mut prng = Prng::new(seed);
-    (0..length / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect()
+    (0..length / 8)
+        .flat_map(|_| prng.next_u64().to_le_bytes())
+        .collect()
 }
 
 fn large_file(work: &Work) -> io::Result<Vec<Figure>> {
     let path = work.dir.join("large");
     let piece = random(PIECE, 1);
     let mut file = File::create(&path)?;
-    let mut writes = each(0..work.effort.bytes / PIECE as u64, |_| file.write_all(&piece))?;
+    let mut writes = each(0..work.effort.bytes / PIECE as u64, |_| {
+        file.write_all(&piece)
+    })?;
     writes.also(|| file.sync_all())?;
     let mut figures = vec![Figure::stream("write 1 MiB blocks, then fsync", &writes)];
     figures.extend(work.read_cold("read 1 MiB blocks from the disks", "large", &piece)?);
     read_in_order(&path, &piece)?;
-    figures.push(Figure::stream("read 1 MiB blocks again", &read_in_order(&path, &piece)?));
+    figures.push(Figure::stream(
+        "read 1 MiB blocks again",
+        &read_in_order(&path, &piece)?,
+    ));
     Ok(figures)
 }
 
 /// Reads a file that repeats `piece`.
 fn read_in_order(path: &Path, piece: &[u8]) -> io::Result<Calls> {
     let (mut buffer, mut file) = (vec![0; PIECE], File::open(path)?);
-    let reads = each(0..file.metadata()?.len() / PIECE as u64, |_| file.read_exact(&mut buffer))?;
+    let reads = each(0..file.metadata()?.len() / PIECE as u64, |_| {
+        file.read_exact(&mut buffer)
+    })?;
     if buffer != piece {
         return Err(io::Error::other("the file has wrong contents"));
     }
@@ -213,17 +299,24 @@ fn sparse_file(work: &Work) -> io::Result<Vec<Figure>> {
     places.sort_by_cached_key(|_| prng.next_u64());
     let file = File::create(work.dir.join("sparse"))?;
     file.set_len(length)?;
-    let mut writes = each(places, |at| file.write_all_at(&piece[at as usize % PIECE..][..BLOCK], at))?;
+    let mut writes = each(places, |at| {
+        file.write_all_at(&piece[at as usize % PIECE..][..BLOCK], at)
+    })?;
     writes.also(|| file.sync_all())?;
     let fill = Figure::rate("fill a sparse file at random", &writes);
-    Ok([fill].into_iter().chain(work.read_cold("read that file in order", "sparse", &piece)?).collect())
+    Ok([fill]
+        .into_iter()
+        .chain(work.read_cold("read that file in order", "sparse", &piece)?)
+        .collect())
 }
 
 fn log(work: &Work) -> io::Result<Vec<Figure>> {
     let (mut file, block) = (File::create(work.dir.join("log"))?, random(BLOCK, 5));
     file.write_all(&random(4 * PIECE, 5))?;
     file.sync_all()?;
-    let calls = work.repeat(u64::MAX, |_| file.write_all(&block).and_then(|()| file.sync_all()))?;
+    let calls = work.repeat(u64::MAX, |_| {
+        file.write_all(&block).and_then(|()| file.sync_all())
+    })?;
     Ok(vec![Figure::rate("append 4 KiB + fsync", &calls)])
 }
 
@@ -236,7 +329,10 @@ fn threads(
     step: impl Fn(&File, &mut Prng) -> io::Result<()> + Sync,
 ) -> io::Result<Figure> {
     in_threads(job, count, |thread| {
-        let (file, mut prng) = (open.open(work.dir.join(format!("blocks{thread}")))?, Prng::new(thread as u64));
+        let (file, mut prng) = (
+            open.open(work.dir.join(format!("blocks{thread}")))?,
+            Prng::new(thread as u64),
+        );
         work.repeat(u64::MAX, |_| step(&file, &mut prng))
     })
 }
@@ -254,13 +350,40 @@ fn blocks(work: &Work) -> io::Result<Vec<Figure>> {
     let read = |file: &File, prng: &mut Prng| file.read_exact_at(&mut [0; BLOCK], place(prng));
     let write = |file: &File, prng: &mut Prng| file.write_all_at(&block, place(prng));
     let durable = |file: &File, prng: &mut Prng| write(file, prng).and_then(|()| file.sync_data());
-    let mixed = |file: &File, prng: &mut Prng| if prng.below(10) < 7 { read(file, prng) } else { write(file, prng) };
-    let (reads, writes) = (File::options().read(true).clone(), File::options().read(true).write(true).clone());
+    let mixed = |file: &File, prng: &mut Prng| {
+        if prng.below(10) < 7 {
+            read(file, prng)
+        } else {
+            write(file, prng)
+        }
+    };
+    let (reads, writes) = (
+        File::options().read(true).clone(),
+        File::options().read(true).write(true).clone(),
+    );
     Ok(vec![
-        threads("write 4 KiB at random + fdatasync", work, 1, &writes, durable)?,
-        threads("write 4 KiB at random + fdatasync, 4 threads", work, 4, &writes, durable)?,
+        threads(
+            "write 4 KiB at random + fdatasync",
+            work,
+            1,
+            &writes,
+            durable,
+        )?,
+        threads(
+            "write 4 KiB at random + fdatasync, 4 threads",
+            work,
+            4,
+            &writes,
+            durable,
+        )?,
         threads("read 4 KiB at random", work, 1, &reads, read)?,
-        threads("read and write 4 KiB at random (70:30), 2 threads", work, 2, &writes, mixed)?,
+        threads(
+            "read and write 4 KiB at random (70:30), 2 threads",
+            work,
+            2,
+            &writes,
+            mixed,
+        )?,
         threads("write 4 KiB at random", work, 1, &writes, write)?,
     ])
 }
@@ -288,15 +411,25 @@ fn names(work: &Work) -> io::Result<Vec<Figure>> {
 }
 
 fn directories(work: &Work) -> io::Result<Vec<Figure>> {
-    let calls = work.repeat(FILES_MAX, |i| fs::create_dir(work.dir.join(format!("d{i}"))))?;
+    let calls = work.repeat(FILES_MAX, |i| {
+        fs::create_dir(work.dir.join(format!("d{i}")))
+    })?;
     Ok(vec![Figure::rate("mkdir", &calls)])
 }
 
 fn small_files(work: &Work) -> io::Result<Vec<Figure>> {
     let block = random(BLOCK, 3);
     let path = |name: &str, i: u64| work.dir.join(format!("{name}{i}"));
-    let create = work.repeat(FILES_MAX, |i| File::create_new(path("a", i))?.write_all(&block))?;
-    let read = |i| if fs::read(path("a", i))? == block { Ok(()) } else { Err(io::Error::other("a file has wrong contents")) };
+    let create = work.repeat(FILES_MAX, |i| {
+        File::create_new(path("a", i))?.write_all(&block)
+    })?;
+    let read = |i| {
+        if fs::read(path("a", i))? == block {
+            Ok(())
+        } else {
+            Err(io::Error::other("a file has wrong contents"))
+        }
+    };
     let first = work.repeat(create.steps(), read)?;
     // The first pass may have run out of time before the last files.
     let again = work.repeat(first.steps(), read)?;
@@ -316,22 +449,36 @@ fn durable_files(work: &Work) -> io::Result<Vec<Figure>> {
         file.sync_all()?;
         dir.sync_all()
     })?;
-    Ok(vec![Figure::rate("create a file of 4 KiB + fsync + fsync of its directory", &calls)])
+    Ok(vec![Figure::rate(
+        "create a file of 4 KiB + fsync + fsync of its directory",
+        &calls,
+    )])
 }
 
 const WIDE_FILES: usize = 20_000;
 
 fn stat_pass(job: &'static str, tree: &WideTree) -> io::Result<Figure> {
-    Ok(Figure::rate(job, &each(tree.files(), |file| Ok(nix::sys::stat::stat(file).map(drop)?))?))
+    Ok(Figure::rate(
+        job,
+        &each(tree.files(), |file| {
+            Ok(nix::sys::stat::stat(file).map(drop)?)
+        })?,
+    ))
 }
 
 fn wide_tree(work: &Work) -> io::Result<Vec<Figure>> {
     let tree = WideTree::new(&work.dir, WIDE_FILES);
     tree.create()?;
     outwait_lifetimes();
-    Ok(vec![stat_pass("stat 20,000 files", &tree)?, stat_pass("stat 20,000 files again at once", &tree)?])
+    Ok(vec![
+        stat_pass("stat 20,000 files", &tree)?,
+        stat_pass("stat 20,000 files again at once", &tree)?,
+    ])
 }
 
 fn wide_tree_after_pause(work: &Work) -> io::Result<Vec<Figure>> {
-    Ok(vec![stat_pass("stat 20,000 files after the pause", &WideTree::new(&work.dir, WIDE_FILES))?])
+    Ok(vec![stat_pass(
+        "stat 20,000 files after the pause",
+        &WideTree::new(&work.dir, WIDE_FILES),
+    )?])
 }

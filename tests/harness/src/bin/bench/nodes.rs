@@ -16,12 +16,14 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("two nodes", two_nodes),
 ];
 
-/// Creates, renames and removes names in directories that another node has just read. Each trial has its own directory, because
-/// a node may cache less in one that has changed before.
+/// Creates, renames and removes names in directories that another node has just read. Each trial
+/// has its own directory, because a node may cache less in one that has changed before.
 fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
     const TRIALS: usize = 15;
     const FILES: usize = 10;
-    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let Some(other) = &work.other else {
+        return Ok(Vec::new());
+    };
     for trial in 0..TRIALS {
         fs::create_dir(work.dir.join(trial.to_string()))?;
         (0..FILES).try_for_each(|i| fs::write(work.dir.join(format!("{trial}/f{i}")), "text"))?;
@@ -42,14 +44,20 @@ fn first_change(work: &Work) -> io::Result<Vec<Figure>> {
     }
     waits.sort_by(f64::total_cmp);
     let job = "first change in a directory that another node has just read";
-    Ok(vec![Figure::new(job, waits[TRIALS / 2], Unit::Milliseconds)])
+    Ok(vec![Figure::new(
+        job,
+        waits[TRIALS / 2],
+        Unit::Milliseconds,
+    )])
 }
 
 /// Works on files that another node has just created.
 fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
     const DIRS: u64 = 20;
     const FILES: u64 = 50;
-    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let Some(other) = &work.other else {
+        return Ok(Vec::new());
+    };
     let make = |name: &str| -> io::Result<PathBuf> {
         let top = work.dir.join(name);
         fs::create_dir(&top)?;
@@ -61,7 +69,9 @@ fn other_node(work: &Work) -> io::Result<Vec<Figure>> {
         Ok(other.join(name))
     };
     let made = make("stat")?;
-    let stats = each(0..DIRS * FILES, |i| fs::metadata(made.join(format!("d{}/f{}", i / FILES, i % FILES))).map(drop))?;
+    let stats = each(0..DIRS * FILES, |i| {
+        fs::metadata(made.join(format!("d{}/f{}", i / FILES, i % FILES))).map(drop)
+    })?;
     let made = make("list")?;
     let mut listed = Calls::since(clock());
     list(&made, &mut listed)?;
@@ -86,16 +96,23 @@ fn older_files(work: &Work) -> io::Result<Vec<Figure>> {
         ("another node's older tree: tar c", "tar cf - 1 | wc -c"),
         ("another node's older tree: rm -r", "rm -r 2"),
     ];
-    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let Some(other) = &work.other else {
+        return Ok(Vec::new());
+    };
     let text = random(6000, 7);
-    for dir in (0..JOBS.len() * DIRS).map(|n| work.dir.join(format!("{}/{}/{n}", n / DIRS, n % 10))) {
+    for dir in (0..JOBS.len() * DIRS).map(|n| work.dir.join(format!("{}/{}/{n}", n / DIRS, n % 10)))
+    {
         fs::create_dir_all(&dir)?;
         (0..FILES).try_for_each(|i| fs::write(dir.join(format!("f{i}")), &text))?;
     }
     nix::unistd::syncfs(File::open(&work.dir)?)?;
     outwait_lifetimes();
-    let rate = |command| Ok::<_, io::Error>((DIRS * FILES) as f64 / programs::run(other, "sh", &["-c", command])?);
-    JOBS.into_iter().map(|(job, command)| Ok(Figure::new(job, rate(command)?, Unit::PerSecond))).collect()
+    let rate = |command| {
+        Ok::<_, io::Error>((DIRS * FILES) as f64 / programs::run(other, "sh", &["-c", command])?)
+    };
+    JOBS.into_iter()
+        .map(|(job, command)| Ok(Figure::new(job, rate(command)?, Unit::PerSecond)))
+        .collect()
 }
 
 /// Lists a tree with all sizes, as `ls -lR` does. Each entry is a step.
@@ -111,24 +128,39 @@ fn list(dir: &Path, calls: &mut Calls) -> io::Result<()> {
 
 /// Works on two nodes at once. Each figure counts the calls of both.
 fn two_nodes(work: &Work) -> io::Result<Vec<Figure>> {
-    let Some(other) = &work.other else { return Ok(Vec::new()) };
+    let Some(other) = &work.other else {
+        return Ok(Vec::new());
+    };
     let dirs = [&work.dir, other];
     let both = |job, step: &(dyn Fn(usize, u64) -> io::Result<()> + Sync)| {
-        in_threads(job, dirs.len(), |node| work.repeat(u64::MAX, |i| step(node, i)))
+        in_threads(job, dirs.len(), |node| {
+            work.repeat(u64::MAX, |i| step(node, i))
+        })
     };
     let mut logs = Vec::new();
     for (node, dir) in dirs.iter().enumerate() {
         fs::create_dir(dir.join(node.to_string()))?;
-        logs.push(File::options().create(true).append(true).open(dir.join("log"))?);
+        logs.push(
+            File::options()
+                .create(true)
+                .append(true)
+                .open(dir.join("log"))?,
+        );
     }
     let create = |node: usize, name: String| File::create_new(dirs[node].join(name)).map(drop);
     Ok(vec![
-        both("two nodes: create in a directory each", &|node, i| create(node, format!("{node}/{i}")))?,
-        both("two nodes: create in one directory", &|node, i| create(node, format!("{node}-{i}")))?,
+        both("two nodes: create in a directory each", &|node, i| {
+            create(node, format!("{node}/{i}"))
+        })?,
+        both("two nodes: create in one directory", &|node, i| {
+            create(node, format!("{node}-{i}"))
+        })?,
         Figure::rate(
             "two nodes: create in one directory, in strict turns",
             &work.repeat(u64::MAX, |i| create(i as usize % 2, format!("turn-{i}")))?,
         ),
-        both("two nodes: append to one file", &|node, _| (&logs[node]).write_all(&[b'x'; 100]))?,
+        both("two nodes: append to one file", &|node, _| {
+            (&logs[node]).write_all(&[b'x'; 100])
+        })?,
     ])
 }

@@ -8,8 +8,12 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-pub(crate) const SUITES: &[Suite] =
-    &[Suite::new("source tree", source_tree).everyday().after_pause(status_after_pause), Suite::new("sqlite", sqlite)];
+pub(crate) const SUITES: &[Suite] = &[
+    Suite::new("source tree", source_tree)
+        .everyday()
+        .after_pause(status_after_pause),
+    Suite::new("sqlite", sqlite),
+];
 
 const COMMITS: u64 = 500;
 const STATUS: &[&str] = &["status", "--porcelain", "src"];
@@ -20,21 +24,34 @@ pub(crate) fn run(dir: &Path, program: &str, args: &[&str]) -> io::Result<f64> {
     let output = Command::new(program)
         .args(args)
         .current_dir(dir)
-        .envs([("HOME", "/nonexistent"), ("GIT_CONFIG_NOSYSTEM", "1"), ("LC_ALL", "C")])
+        .envs([
+            ("HOME", "/nonexistent"),
+            ("GIT_CONFIG_NOSYSTEM", "1"),
+            ("LC_ALL", "C"),
+        ])
         .stdin(Stdio::null())
         .output()
         .map_err(|e| io::Error::new(e.kind(), format!("cannot run {program}: {e}")))?;
     if !output.status.success() {
         let text = String::from_utf8_lossy(&output.stderr);
-        return Err(io::Error::other(format!("{program} failed: {}", text.trim())));
+        return Err(io::Error::other(format!(
+            "{program} failed: {}",
+            text.trim()
+        )));
     }
     Ok(seconds_since(begun))
 }
 
 fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
-    let paths = [work.tree.archive(), work.dir.join("src"), work.dir.join("copy")];
-    let [archive, source, copy] =
-        paths.each_ref().map(|path| path.to_str().ok_or_else(|| io::Error::other("a path is not UTF-8")));
+    let paths = [
+        work.tree.archive(),
+        work.dir.join("src"),
+        work.dir.join("copy"),
+    ];
+    let [archive, source, copy] = paths.each_ref().map(|path| {
+        path.to_str()
+            .ok_or_else(|| io::Error::other("a path is not UTF-8"))
+    });
     let (archive, source, copy) = (archive?, source?, copy?);
     let unit = Unit::Seconds;
     let mut figures = Vec::new();
@@ -48,15 +65,27 @@ fn source_tree(work: &Work) -> io::Result<Vec<Figure>> {
     if is_installed("git") {
         run(&work.dir, "git", &["init", "-q"])?;
         timed("git add", "git", &["-c", "gc.auto=0", "add", "-A", "src"])?;
-        let identity = ["-c", "user.name=bench", "-c", "user.email=bench@localhost", "-c", "gc.auto=0"];
-        timed("git commit", "git", &[&identity[..], &["commit", "-q", "-m", "all"]].concat())?;
+        let identity = [
+            "-c",
+            "user.name=bench",
+            "-c",
+            "user.email=bench@localhost",
+            "-c",
+            "gc.auto=0",
+        ];
+        timed(
+            "git commit",
+            "git",
+            &[&identity[..], &["commit", "-q", "-m", "all"]].concat(),
+        )?;
         timed("git status", "git", STATUS)?;
     } else {
         eprintln!("no jobs with git, because it is not installed");
     }
     timed("rm -r", "rm", &["-r", copy])?;
     if is_installed("git") {
-        // The last run before the pause must ask the server itself, as it does for a user who returns to a tree.
+        // The last run before the pause must ask the server itself, as it does for a user who
+        // returns to a tree.
         outwait_lifetimes();
         run(&work.dir, "git", STATUS)?;
     }
@@ -67,7 +96,11 @@ fn status_after_pause(work: &Work) -> io::Result<Vec<Figure>> {
     if !is_installed("git") {
         return Ok(Vec::new());
     }
-    Ok(vec![Figure::new("git status after the pause", run(&work.dir, "git", STATUS)?, Unit::Seconds)])
+    Ok(vec![Figure::new(
+        "git status after the pause",
+        run(&work.dir, "git", STATUS)?,
+        Unit::Seconds,
+    )])
 }
 
 fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {
@@ -75,19 +108,42 @@ fn sqlite(work: &Work) -> io::Result<Vec<Figure>> {
         eprintln!("no job with sqlite3, because it is not installed");
         return Ok(Vec::new());
     }
-    run(&work.dir, "sqlite3", &["base", "create table t(id integer primary key, text text);"])?;
+    run(
+        &work.dir,
+        "sqlite3",
+        &["base", "create table t(id integer primary key, text text);"],
+    )?;
     let here = ("sqlite: commit", &work.dir);
-    let places = [here].into_iter().chain(work.other.as_ref().map(|other| ("sqlite: commit on another node", other)));
-    places.map(|(job, dir)| Ok(Figure::new(job, commit_rows(&dir.join("base"))?, Unit::PerSecond))).collect()
+    let places = [here].into_iter().chain(
+        work.other
+            .as_ref()
+            .map(|other| ("sqlite: commit on another node", other)),
+    );
+    places
+        .map(|(job, dir)| {
+            Ok(Figure::new(
+                job,
+                commit_rows(&dir.join("base"))?,
+                Unit::PerSecond,
+            ))
+        })
+        .collect()
 }
 
 /// Returns the commits per second.
 fn commit_rows(base: &Path) -> io::Result<f64> {
-    let mut child = Command::new("sqlite3").arg(base).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    let mut child = Command::new("sqlite3")
+        .arg(base)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()?;
     let begun = clock();
     if let Some(mut input) = child.stdin.take() {
         for i in 0..COMMITS {
-            writeln!(input, "insert into t(text) values('row {i} of a table with rather short rows');")?;
+            writeln!(
+                input,
+                "insert into t(text) values('row {i} of a table with rather short rows');"
+            )?;
         }
     }
     if !child.wait()?.success() {

@@ -9,7 +9,8 @@ use std::fmt::Write;
 #[derive(Default)]
 pub(crate) struct Figures {
     jobs: Vec<Job>,
-    /// How often each wrong result has occurred, by the file system's label, the suite and the text.
+    /// How often each wrong result has occurred, by the file system's label, the suite and the
+    /// text.
     wrong: BTreeMap<(String, &'static str, String), u64>,
     pub(crate) were_cores_awake: bool,
 }
@@ -23,17 +24,24 @@ struct Job {
 
 impl Job {
     fn runs(&self, label: &str) -> impl Iterator<Item = &Figure> {
-        self.runs.iter().filter(move |(of, _)| of == label).map(|(_, figure)| figure)
+        self.runs
+            .iter()
+            .filter(move |(of, _)| of == label)
+            .map(|(_, figure)| figure)
     }
 
     /// The longest call of each run.
     fn longest_calls_ms(&self, label: &str) -> Vec<f64> {
-        self.runs(label).filter_map(|figure| figure.longest_ms).collect()
+        self.runs(label)
+            .filter_map(|figure| figure.longest_ms)
+            .collect()
     }
 
     /// The longest call of all runs. A median would hide a stall that only some of them have.
     fn longest_call_ms(&self, label: &str) -> Option<f64> {
-        self.longest_calls_ms(label).into_iter().max_by(f64::total_cmp)
+        self.longest_calls_ms(label)
+            .into_iter()
+            .max_by(f64::total_cmp)
     }
 
     fn values(&self, label: &str) -> Vec<f64> {
@@ -81,15 +89,28 @@ fn short(value: f64) -> String {
 impl Figures {
     pub(crate) fn add(&mut self, label: &str, measured: Vec<Figure>) {
         for figure in measured {
-            let at = self.jobs.iter().position(|known| known.name == figure.job).unwrap_or_else(|| {
-                self.jobs.push(Job { name: figure.job, unit: figure.unit, runs: Vec::new() });
-                self.jobs.len() - 1
-            });
+            let at = self
+                .jobs
+                .iter()
+                .position(|known| known.name == figure.job)
+                .unwrap_or_else(|| {
+                    self.jobs.push(Job {
+                        name: figure.job,
+                        unit: figure.unit,
+                        runs: Vec::new(),
+                    });
+                    self.jobs.len() - 1
+                });
             self.jobs[at].runs.push((label.into(), figure));
         }
     }
 
-    pub(crate) fn add_wrong(&mut self, label: &str, suite: &'static str, results: BTreeMap<String, u64>) {
+    pub(crate) fn add_wrong(
+        &mut self,
+        label: &str,
+        suite: &'static str,
+        results: BTreeMap<String, u64>,
+    ) {
         for (what, times) in results {
             *self.wrong.entry((label.into(), suite, what)).or_default() += times;
         }
@@ -103,20 +124,28 @@ impl Figures {
         self.wrong.keys().any(|(of, ..)| of == label)
     }
 
-    /// A Markdown table of the medians and the longest calls, and a list of the wrong results. All but the first file system also
-    /// show their ratio to the first.
+    /// A Markdown table of the medians and the longest calls, and a list of the wrong results. All
+    /// but the first file system also show their ratio to the first.
     pub(crate) fn table(&self, labels: &[&str]) -> String {
         let (names, rules) = (labels.join(" | "), "---|".repeat(2 * labels.len()));
-        let mut text = format!("| job | unit | {names} | longest call, ms: {names} |\n|---|---|{rules}");
+        let mut text =
+            format!("| job | unit | {names} | longest call, ms: {names} |\n|---|---|{rules}");
         for job in &self.jobs {
             let _ = write!(text, "\n| {} | {} |", job.name, unit(job.unit));
             for (i, label) in labels.iter().enumerate() {
                 let value = job.median(label).map_or_else(|| "-".into(), short);
-                let ratio = job.ratio(label, labels[0]).filter(|_| i > 0).map_or_else(String::new, |r| format!(" ({r:.2} ×)"));
+                let ratio = job
+                    .ratio(label, labels[0])
+                    .filter(|_| i > 0)
+                    .map_or_else(String::new, |r| format!(" ({r:.2} ×)"));
                 let _ = write!(text, " {value}{ratio} |");
             }
             for label in labels {
-                let _ = write!(text, " {} |", job.longest_call_ms(label).map_or_else(|| "-".into(), short));
+                let _ = write!(
+                    text,
+                    " {} |",
+                    job.longest_call_ms(label).map_or_else(|| "-".into(), short)
+                );
             }
         }
         if !self.wrong.is_empty() {
@@ -137,7 +166,11 @@ impl Figures {
                 "longest_call_ms": job.longest_call_ms(label), "longest_calls_ms": job.longest_calls_ms(label),
             }))
         };
-        let rows: Vec<_> = self.jobs.iter().flat_map(|job| labels.iter().filter_map(move |label| row(job, label))).collect();
+        let rows: Vec<_> = self
+            .jobs
+            .iter()
+            .flat_map(|job| labels.iter().filter_map(move |label| row(job, label)))
+            .collect();
         let wrong = self.wrong.iter();
         let wrong =
             wrong.map(|((label, suite, what), times)| json!({ "label": label, "suite": suite, "what": what, "times": times }));
@@ -147,8 +180,9 @@ impl Figures {
         )
     }
 
-    /// Draws the ratios to the first file system as bars, on a logarithmic scale. A bar to the right is faster. Two columns
-    /// have the longest calls of the bar's file system and of the first.
+    /// Draws the ratios to the first file system as bars, on a logarithmic scale. A bar to the
+    /// right is faster. Two columns have the longest calls of the bar's file system and of the
+    /// first.
     pub(crate) fn plot(&self, labels: &[&str]) -> String {
         const NAMES: f64 = 400.0;
         const HALF: f64 = 220.0;
@@ -156,21 +190,47 @@ impl Figures {
         let middle = NAMES + HALF;
         let columns = [middle + HALF + 130.0, middle + HALF + 210.0];
         let cell = |column: usize, y: f64, text: &str| {
-            format!(r#"<text x="{}" y="{y:.1}" text-anchor="end">{}</text>"#, columns[column], escape(text))
+            format!(
+                r#"<text x="{}" y="{y:.1}" text-anchor="end">{}</text>"#,
+                columns[column],
+                escape(text)
+            )
         };
         let others = &labels[1..];
         let mut bars = String::new();
         let mut y = 60.0 + ROW * others.len() as f64;
         let top = y - 6.0;
-        for job in self.jobs.iter().filter(|job| others.iter().any(|label| job.ratio(label, labels[0]).is_some())) {
-            let _ = writeln!(bars, r#"<text x="{}" y="{}" text-anchor="end">{}</text>"#, NAMES - 8.0, y + 11.0, escape(job.name));
-            let longest = |label| job.longest_call_ms(label).map(|ms| format!("{} ms", short(ms)));
+        for job in self.jobs.iter().filter(|job| {
+            others
+                .iter()
+                .any(|label| job.ratio(label, labels[0]).is_some())
+        }) {
+            let _ = writeln!(
+                bars,
+                r#"<text x="{}" y="{}" text-anchor="end">{}</text>"#,
+                NAMES - 8.0,
+                y + 11.0,
+                escape(job.name)
+            );
+            let longest = |label| {
+                job.longest_call_ms(label)
+                    .map(|ms| format!("{} ms", short(ms)))
+            };
             bars.extend(longest(labels[0]).map(|text| cell(1, y + 11.0, &text)));
             for (i, label) in others.iter().enumerate() {
-                let Some(ratio) = job.ratio(label, labels[0]) else { continue };
+                let Some(ratio) = job.ratio(label, labels[0]) else {
+                    continue;
+                };
                 // A factor of 100 fills each half.
                 let length = (ratio.log10() / 2.0).clamp(-1.0, 1.0) * HALF;
-                let (from, after) = (middle + length.min(0.0), if length < 0.0 { middle + 4.0 } else { middle + length + 4.0 });
+                let (from, after) = (
+                    middle + length.min(0.0),
+                    if length < 0.0 {
+                        middle + 4.0
+                    } else {
+                        middle + length + 4.0
+                    },
+                );
                 let _ = writeln!(
                     bars,
                     r#"<rect x="{from:.1}" y="{y:.1}" width="{:.1}" height="{}" class="c{}"/><text x="{after:.1}" y="{:.1}">{} ×</text>"#,
@@ -185,13 +245,28 @@ impl Figures {
             }
             y += 6.0;
         }
-        let mut head = format!(r#"<text x="8" y="22" class="title">Speed, compared with {}</text>"#, escape(labels[0]));
+        let mut head = format!(
+            r#"<text x="8" y="22" class="title">Speed, compared with {}</text>"#,
+            escape(labels[0])
+        );
         for (i, label) in others.iter().enumerate() {
             let at = 36.0 + ROW * i as f64;
-            let _ = write!(head, r#"<rect x="8" y="{at}" width="12" height="12" class="c{}"/>"#, i % 4);
-            let _ = writeln!(head, r#"<text x="26" y="{}">{}</text>"#, at + 11.0, escape(label));
+            let _ = write!(
+                head,
+                r#"<rect x="8" y="{at}" width="12" height="12" class="c{}"/>"#,
+                i % 4
+            );
+            let _ = writeln!(
+                head,
+                r#"<text x="26" y="{}">{}</text>"#,
+                at + 11.0,
+                escape(label)
+            );
         }
-        head.extend([cell(0, top - 6.0, "longest call"), cell(1, top - 6.0, labels[0])]);
+        head.extend([
+            cell(0, top - 6.0, "longest call"),
+            cell(1, top - 6.0, labels[0]),
+        ]);
         let (width, height) = (columns[1] + 10.0, y + 10.0);
         format!(
             r#"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">
@@ -208,7 +283,9 @@ svg {{ background: #fff; font: 12px sans-serif }} text {{ fill: #222 }} .title {
 }
 
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -218,25 +295,49 @@ mod tests {
     #[test]
     fn ratios_above_one_mean_faster() {
         let mut figures = Figures::default();
-        for (label, rate, time) in [("disk", 100.0, 4.0), ("a<b", 50.0, 1.0), ("disk", 300.0, 4.0), ("disk", 200.0, 4.0)] {
-            let rate = Figure { longest_ms: Some(6000.0 / rate), ..Figure::new("write", rate, Unit::PerSecond) };
+        for (label, rate, time) in [
+            ("disk", 100.0, 4.0),
+            ("a<b", 50.0, 1.0),
+            ("disk", 300.0, 4.0),
+            ("disk", 200.0, 4.0),
+        ] {
+            let rate = Figure {
+                longest_ms: Some(6000.0 / rate),
+                ..Figure::new("write", rate, Unit::PerSecond)
+            };
             figures.add(label, vec![rate, Figure::new("tar", time, Unit::Seconds)]);
         }
         let table = figures.table(&["disk", "a<b"]);
-        let rows = "| write | per s | 200 | 50.0 (0.25 ×) | 60.0 | 120 |\n| tar | s | 4.00 | 1.00 (4.00 ×) | - | - |";
+        let rows = "| write | per s | 200 | 50.0 (0.25 ×) | 60.0 | 120 |\n| tar | s | 4.00 | 1.00 \
+                    (4.00 ×) | - | - |";
         assert!(table.ends_with(rows), "{table}");
-        let json: serde_json::Value = serde_json::from_str(&figures.json(&["disk", "a<b"])).unwrap();
-        assert_eq!((&json["figures"][0]["runs"], &json["figures"][3]["ratio"]), (&json!(3), &json!(4.0)));
-        assert_eq!(json["figures"][0]["longest_calls_ms"], json!([60.0, 20.0, 30.0]));
+        let json: serde_json::Value =
+            serde_json::from_str(&figures.json(&["disk", "a<b"])).unwrap();
+        assert_eq!(
+            (&json["figures"][0]["runs"], &json["figures"][3]["ratio"]),
+            (&json!(3), &json!(4.0))
+        );
+        assert_eq!(
+            json["figures"][0]["longest_calls_ms"],
+            json!([60.0, 20.0, 30.0])
+        );
         let plot = figures.plot(&["disk", "a<b"]);
-        assert!(plot.contains("a&lt;b") && plot.contains(">120 ms<"), "{plot}");
+        assert!(
+            plot.contains("a&lt;b") && plot.contains(">120 ms<"),
+            "{plot}"
+        );
     }
 
     #[test]
     fn wrong_results_add_up_over_runs() {
         let mut figures = Figures::default();
-        [1, 2].into_iter().for_each(|times| figures.add_wrong("lax", "log", [("zeros".into(), times)].into()));
-        assert_eq!((figures.is_wrong("lax"), figures.is_wrong("strict")), (true, false));
+        [1, 2]
+            .into_iter()
+            .for_each(|times| figures.add_wrong("lax", "log", [("zeros".into(), times)].into()));
+        assert_eq!(
+            (figures.is_wrong("lax"), figures.is_wrong("strict")),
+            (true, false)
+        );
         assert!(figures.table(&["lax"]).ends_with("- lax, log: zeros (3 ×)"));
         assert!(figures.json(&["lax"]).contains(r#""times": 3"#));
     }

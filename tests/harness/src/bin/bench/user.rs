@@ -19,16 +19,26 @@ impl FromStr for User {
             return Err("only root can act as another user".into());
         }
         if let Ok(id) = text.parse() {
-            return Ok(User { uid: Uid::from_raw(id), gid: Gid::from_raw(id) });
+            return Ok(User {
+                uid: Uid::from_raw(id),
+                gid: Gid::from_raw(id),
+            });
         }
-        let user = unistd::User::from_name(text).ok().flatten().ok_or("this machine has no such user")?;
-        Ok(User { uid: user.uid, gid: user.gid })
+        let user = unistd::User::from_name(text)
+            .ok()
+            .flatten()
+            .ok_or("this machine has no such user")?;
+        Ok(User {
+            uid: user.uid,
+            gid: user.gid,
+        })
     }
 }
 
 impl User {
     pub(crate) fn take(self, dir: &Path) -> Result<(), String> {
-        unistd::chown(dir, Some(self.uid), Some(self.gid)).map_err(|e| format!("cannot give {} to the user: {e}", dir.display()))
+        unistd::chown(dir, Some(self.uid), Some(self.gid))
+            .map_err(|e| format!("cannot give {} to the user: {e}", dir.display()))
     }
 
     /// Runs a closure as the user. All threads change, and so do the programs that they start.

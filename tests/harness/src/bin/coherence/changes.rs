@@ -1,7 +1,8 @@
 //! The changes of the matrix, and how to undo them.
 //!
-//! Invariants: after `undo` everything is as `set_up` made it, except for contents, times and values. These differ in every
-//! turn, so that stale results are detectable. The inodes stay the same, so that caches can become stale.
+//! Invariants: after `undo` everything is as `set_up` made it, except for contents, times and
+//! values. These differ in every turn, so that stale results are detectable. The inodes stay the
+//! same, so that caches can become stale.
 
 use harness::sys::{self, Mapping};
 use nix::libc;
@@ -13,7 +14,8 @@ use std::path::Path;
 
 /// The size of the file before a change.
 pub(crate) const SIZE: u64 = 20_000;
-/// The offset of a change in place. It is within one page, so that a look sees old and new bytes side by side.
+/// The offset of a change in place. It is within one page, so that a look sees old and new bytes
+/// side by side.
 const PLACE: u64 = 5000;
 /// The start of that page, and its length.
 pub(crate) const AT: u64 = PLACE / PAGE as u64 * PAGE as u64;
@@ -53,15 +55,32 @@ pub(crate) const CHANGES: [&str; 30] = [
     "setacl-default",
 ];
 
-/// Whether a change affects the directory. Such a change must wait until no kernel caches the names in it.
+/// Whether a change affects the directory. Such a change must wait until no kernel caches the names
+/// in it.
 pub(crate) fn is_of_directory(what: &str) -> bool {
-    let names = ["rename", "rename-over", "exchange", "unlink", "create", "link", "symlink", "mkdir", "rmdir"];
+    let names = [
+        "rename",
+        "rename-over",
+        "exchange",
+        "unlink",
+        "create",
+        "link",
+        "symlink",
+        "mkdir",
+        "rmdir",
+    ];
     what == "setacl-default" || names.contains(&what)
 }
 
 /// An access list that gives `looks::USER` all rights.
 fn list(group: u16) -> Vec<u8> {
-    Acl { owner: 6, named: Some((7, 7)), group, other: 4 }.encode()
+    Acl {
+        owner: 6,
+        named: Some((7, 7)),
+        group,
+        other: 4,
+    }
+    .encode()
 }
 
 const ACCESS: &str = "system.posix_acl_access";
@@ -87,7 +106,11 @@ pub(crate) fn set_up(dir: &Path) -> io::Result<()> {
 
 /// Creates what only this change needs beforehand.
 pub(crate) fn prepare(what: &str, dir: &Path) -> io::Result<()> {
-    if what == "removeacl" { sys::set_xattr(&dir.join("f"), ACCESS, &list(4)) } else { Ok(()) }
+    if what == "removeacl" {
+        sys::set_xattr(&dir.join("f"), ACCESS, &list(4))
+    } else {
+        Ok(())
+    }
 }
 
 pub(crate) fn change(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
@@ -101,7 +124,9 @@ pub(crate) fn change(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
             writable(0)?.write_all_at(&new, PLACE)?;
             sys::set_mtime(&f, mtime.mtime() * 1_000_000_000 + mtime.mtime_nsec())
         }
-        "write-direct" => writable(libc::O_DIRECT)?.write_all_at(&pattern(turn.wrapping_mul(2) + 1, 0, PAGE), AT),
+        "write-direct" => {
+            writable(libc::O_DIRECT)?.write_all_at(&pattern(turn.wrapping_mul(2) + 1, 0, PAGE), AT)
+        }
         "write-mapped" => {
             let file = writable(0)?;
             let mut mapping = Mapping::new(&file, SIZE as usize, true)?;
@@ -112,16 +137,32 @@ pub(crate) fn change(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
         "write-beyond" => writable(0)?.write_all_at(&new, SIZE + 9000),
         "truncate-down" => writable(0)?.set_len(PLACE),
         "truncate-up" => writable(0)?.set_len(SIZE + 10_000),
-        "truncate-open" => OpenOptions::new().write(true).truncate(true).open(&f).map(drop),
+        "truncate-open" => OpenOptions::new()
+            .write(true)
+            .truncate(true)
+            .open(&f)
+            .map(drop),
         "allocate" => sys::fallocate(&writable(0)?, 0, 0, SIZE + 5000),
-        "punch" => sys::fallocate(&writable(0)?, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, AT, PAGE as u64),
+        "punch" => sys::fallocate(
+            &writable(0)?,
+            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+            AT,
+            PAGE as u64,
+        ),
         "zero-range" => sys::fallocate(&writable(0)?, libc::FALLOC_FL_ZERO_RANGE, PLACE, 3000),
-        "copy-range" => sys::copy_range(&File::open(g)?, 100, &writable(0)?, PLACE, CHANGED).map(drop),
+        "copy-range" => {
+            sys::copy_range(&File::open(g)?, 100, &writable(0)?, PLACE, CHANGED).map(drop)
+        }
         "rename" => fs::rename(&f, &absent),
         "rename-over" => fs::rename(&g, &f),
         "exchange" => sys::rename(&f, &g, libc::RENAME_EXCHANGE),
         "unlink" => fs::remove_file(&f),
-        "create" => OpenOptions::new().write(true).create_new(true).mode(0o600).open(&absent).map(drop),
+        "create" => OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&absent)
+            .map(drop),
         "link" => fs::hard_link(&f, &absent),
         "symlink" => symlink("f", &absent),
         "mkdir" => fs::create_dir(&absent),
@@ -139,15 +180,26 @@ pub(crate) fn change(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
 }
 
 pub(crate) fn undo(what: &str, dir: &Path, turn: u32) -> io::Result<()> {
-    let (f, f2, g, absent) = (dir.join("f"), dir.join("f2"), dir.join("g"), dir.join("absent"));
+    let (f, f2, g, absent) = (
+        dir.join("f"),
+        dir.join("f2"),
+        dir.join("g"),
+        dir.join("absent"),
+    );
     let writable = || sys::open(&f, true, 0);
     let mode = || fs::set_permissions(&f, fs::Permissions::from_mode(0o644));
     match what {
         // The next turn writes other data anyway.
-        "write" | "write-same-mtime" | "write-direct" | "write-mapped" | "utimes" | "setxattr" => Ok(()),
+        "write" | "write-same-mtime" | "write-direct" | "write-mapped" | "utimes" | "setxattr" => {
+            Ok(())
+        }
         "append" | "write-beyond" | "truncate-up" | "allocate" => writable()?.set_len(SIZE),
-        "truncate-down" | "truncate-open" | "punch" | "zero-range" => writable()?.write_all_at(&contents(turn), 0),
-        "copy-range" => sys::open(&g, true, 0)?.write_all_at(&pattern(turn.wrapping_mul(2), 0, CHANGED), 100),
+        "truncate-down" | "truncate-open" | "punch" | "zero-range" => {
+            writable()?.write_all_at(&contents(turn), 0)
+        }
+        "copy-range" => {
+            sys::open(&g, true, 0)?.write_all_at(&pattern(turn.wrapping_mul(2), 0, CHANGED), 100)
+        }
         "rename" => fs::rename(&absent, &f),
         "rename-over" => fs::rename(&f, &g).and_then(|()| fs::hard_link(&f2, &f)),
         "exchange" => sys::rename(&f, &g, libc::RENAME_EXCHANGE),

@@ -1,8 +1,9 @@
 //! Directories in which changes are made and looked at. Only one thread at a time uses each.
 //!
-//! A node's kernel normally caches the names in a directory. After another node has changed it, the kernel caches none there for
-//! 2 s (`fuse`). Without cached names, nothing could be stale. So a changed directory rests until its names are cached again,
-//! and there are as many directories as necessary.
+//! A node's kernel normally caches the names in a directory. After another node has changed it, the
+//! kernel caches none there for 2 s (`fuse`). Without cached names, nothing could be stale. So a
+//! changed directory rests until its names are cached again, and there are as many directories as
+//! necessary.
 
 use crate::changes;
 use crate::looks::View;
@@ -39,7 +40,11 @@ impl Grounds {
         let name = format!("coherence-{}", std::process::id());
         let roots: Vec<PathBuf> = dirs.iter().map(|dir| dir.join(&name)).collect();
         fs::create_dir(&roots[0])?;
-        Ok(Grounds { roots, resting: Mutex::default(), made: AtomicU32::new(0) })
+        Ok(Grounds {
+            roots,
+            resting: Mutex::default(),
+            made: AtomicU32::new(0),
+        })
     }
 
     pub(crate) fn made(&self) -> u32 {
@@ -49,7 +54,9 @@ impl Grounds {
     /// Returns a directory that has rested, or a new one.
     pub(crate) fn take(&self) -> io::Result<Ground> {
         let mut resting = self.resting.lock().unwrap_or_else(PoisonError::into_inner);
-        if resting.front().is_some_and(|(since, _)| clock() >= *since + REST)
+        if resting
+            .front()
+            .is_some_and(|(since, _)| clock() >= *since + REST)
             && let Some((_, ground)) = resting.pop_front()
         {
             return Ok(ground);
@@ -58,13 +65,20 @@ impl Grounds {
         let number = self.made.fetch_add(1, Ordering::SeqCst);
         let name = number.to_string();
         changes::set_up(&self.roots[number as usize % self.roots.len()].join(&name))?;
-        let views = self.roots.iter().map(|root| View::new(root.join(&name))).collect();
+        let views = self
+            .roots
+            .iter()
+            .map(|root| View::new(root.join(&name)))
+            .collect();
         Ok(Ground { views, turn: 0 })
     }
 
     pub(crate) fn put(&self, mut ground: Ground) {
         ground.views.iter_mut().for_each(View::close);
-        self.resting.lock().unwrap_or_else(PoisonError::into_inner).push_back((clock(), ground));
+        self.resting
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push_back((clock(), ground));
     }
 
     pub(crate) fn remove(&self) -> io::Result<()> {

@@ -1,7 +1,8 @@
-//! The ways to look at a change, each with the descriptors, mappings and directories that a node may hold from before.
+//! The ways to look at a change, each with the descriptors, mappings and directories that a node
+//! may hold from before.
 //!
-//! A look is one system call that a cache may answer, with the calls that prepare it. It describes its result in words that
-//! are the same on all nodes.
+//! A look is one system call that a cache may answer, with the calls that prepare it. It describes
+//! its result in words that are the same on all nodes.
 
 use crate::changes::{AT, PAGE, SIZE};
 use harness::sys::{self, Directory, Mapping};
@@ -66,9 +67,9 @@ pub(crate) const LOOKS: [&str; 52] = [
     "mapped-before:stat",
 ];
 
-/// These looks fill a node's caches with everything that a change on another node could make stale: attributes, pages, mapped
-/// pages, the list of names, extended attributes and access lists. The last ones are for existing and missing names, which
-/// are cached for the shortest time.
+/// These looks fill a node's caches with everything that a change on another node could make stale:
+/// attributes, pages, mapped pages, the list of names, extended attributes and access lists. The
+/// last ones are for existing and missing names, which are cached for the shortest time.
 pub(crate) const FILLING: [&str; 11] = [
     "stat:held",
     "read-all:held",
@@ -83,8 +84,8 @@ pub(crate) const FILLING: [&str; 11] = [
     "lookup:absent",
 ];
 
-/// The kernel answers some looks from cached pages without asking the file system, so they promise nothing. Returns the
-/// variant that asks first for those, and the look itself for all others.
+/// The kernel answers some looks from cached pages without asking the file system, so they promise
+/// nothing. Returns the variant that asks first for those, and the look itself for all others.
 pub(crate) fn truth(look: &str) -> &str {
     match look {
         "mapped-before:load" => "mapped-before:stat",
@@ -115,11 +116,19 @@ const ALL: usize = 2 * BEYOND;
 pub(crate) type Found = String;
 
 fn say<T>(result: io::Result<T>, found: impl Fn(T) -> Found) -> Found {
-    result.map_or_else(|e| format!("error {}", e.raw_os_error().unwrap_or(-1)), found)
+    result.map_or_else(
+        |e| format!("error {}", e.raw_os_error().unwrap_or(-1)),
+        found,
+    )
 }
 
 fn bytes(b: Vec<u8>) -> Found {
-    format!("{} bytes, {} zeros, {:016x}", b.len(), oracle::op::zeros(&b), oracle::op::hash(&b))
+    format!(
+        "{} bytes, {} zeros, {:016x}",
+        b.len(),
+        oracle::op::zeros(&b),
+        oracle::op::hash(&b)
+    )
 }
 
 fn read(file: &File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
@@ -144,28 +153,41 @@ fn stat(m: fs::Metadata) -> Found {
     let (mode, nlink, size) = (m.mode(), m.nlink(), m.size());
     // A directory's link count is not reliable.
     let nlink = if m.is_dir() { 0 } else { nlink };
-    format!("ino {} mode {mode:o} nlink {nlink} {}:{} size {size} mtime {mtime:?} ctime {ctime:?}", m.ino(), m.uid(), m.gid())
+    format!(
+        "ino {} mode {mode:o} nlink {nlink} {}:{} size {size} mtime {mtime:?} ctime {ctime:?}",
+        m.ino(),
+        m.uid(),
+        m.gid()
+    )
 }
 
 fn names(result: io::Result<Vec<Vec<u8>>>) -> Found {
     say(result, |mut names| {
         names.sort();
-        names.iter().map(|n| String::from_utf8_lossy(n).into_owned()).collect::<Vec<_>>().join(" ")
+        names
+            .iter()
+            .map(|n| String::from_utf8_lossy(n).into_owned())
+            .collect::<Vec<_>>()
+            .join(" ")
     })
 }
 
 /// Returns what a new file inherits from the directory.
 fn inherit(dir: &Path) -> io::Result<Found> {
     let made = dir.join("made");
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o666).open(&made)?;
+    let file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o666)
+        .open(&made)?;
     let mode = file.metadata()?.permissions().mode();
     let list = say(sys::get_xattr_of(&file, "system.posix_acl_access"), bytes);
     fs::remove_file(made)?;
     Ok(format!("mode {mode:o}, list {list}"))
 }
 
-/// A node's view of a directory, with everything that it holds open there. The first look that needs a descriptor opens it,
-/// so it is open before a change.
+/// A node's view of a directory, with everything that it holds open there. The first look that
+/// needs a descriptor opens it, so it is open before a change.
 pub(crate) struct View {
     dir: PathBuf,
     plain: Option<File>,
@@ -183,7 +205,13 @@ fn once<T>(held: &mut Option<T>, open: impl FnOnce() -> io::Result<T>) -> io::Re
 
 impl View {
     pub(crate) fn new(dir: PathBuf) -> View {
-        View { dir, plain: None, direct: None, directory: None, mapping: None }
+        View {
+            dir,
+            plain: None,
+            direct: None,
+            directory: None,
+            mapping: None,
+        }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -200,7 +228,10 @@ impl View {
     }
 
     fn direct(&mut self) -> io::Result<&File> {
-        once(&mut self.direct, || sys::open(&self.dir.join("f"), false, libc::O_DIRECT)).map(|f| &*f)
+        once(&mut self.direct, || {
+            sys::open(&self.dir.join("f"), false, libc::O_DIRECT)
+        })
+        .map(|f| &*f)
     }
 
     fn directory(&mut self) -> io::Result<&mut Directory> {
@@ -226,64 +257,125 @@ impl View {
             "read:held-direct" => say(self.direct().and_then(|f| read(f, AT, PAGE)), bytes),
             "read:held-mapped" => say(self.plain().and_then(|f| read_mapped(f, AT, PAGE)), bytes),
             "read:opened" => say(opened(0).and_then(|f| read(&f, AT, PAGE)), bytes),
-            "read:opened-direct" => say(opened(libc::O_DIRECT).and_then(|f| read(&f, AT, PAGE)), bytes),
+            "read:opened-direct" => say(
+                opened(libc::O_DIRECT).and_then(|f| read(&f, AT, PAGE)),
+                bytes,
+            ),
             "read:opened-mapped" => say(opened(0).and_then(|f| read_mapped(&f, AT, PAGE)), bytes),
             "read-end:held" => say(self.plain().and_then(|f| read(f, END, BEYOND)), bytes),
             "read-end:held-direct" => say(self.direct().and_then(|f| read(f, END, BEYOND)), bytes),
-            "read-end:held-mapped" => say(self.plain().and_then(|f| read_mapped(f, END, BEYOND)), bytes),
+            "read-end:held-mapped" => say(
+                self.plain().and_then(|f| read_mapped(f, END, BEYOND)),
+                bytes,
+            ),
             "read-end:opened" => say(opened(0).and_then(|f| read(&f, END, BEYOND)), bytes),
-            "read-end:opened-direct" => say(opened(libc::O_DIRECT).and_then(|f| read(&f, END, BEYOND)), bytes),
-            "read-end:opened-mapped" => say(opened(0).and_then(|f| read_mapped(&f, END, BEYOND)), bytes),
+            "read-end:opened-direct" => say(
+                opened(libc::O_DIRECT).and_then(|f| read(&f, END, BEYOND)),
+                bytes,
+            ),
+            "read-end:opened-mapped" => {
+                say(opened(0).and_then(|f| read_mapped(&f, END, BEYOND)), bytes)
+            }
             "read-all:held" => say(self.plain().and_then(|f| read(f, 0, ALL)), bytes),
             "read-all:held-direct" => say(self.direct().and_then(|f| read(f, 0, ALL)), bytes),
             "read-all:opened" => say(fs::read(&f), bytes),
-            "read-all:opened-direct" => say(opened(libc::O_DIRECT).and_then(|f| read(&f, 0, ALL)), bytes),
+            "read-all:opened-direct" => {
+                say(opened(libc::O_DIRECT).and_then(|f| read(&f, 0, ALL)), bytes)
+            }
             "sendfile:held" => say(self.plain().and_then(|f| sys::send_file(f, 0, ALL)), bytes),
-            "sendfile:held-direct" => say(self.direct().and_then(|f| sys::send_file(f, 0, ALL)), bytes),
-            "sendfile:held-stat" => say(self.plain().and_then(|f| f.metadata().and_then(|_| sys::send_file(f, 0, ALL))), bytes),
-            "sendfile:held-read" => say(self.plain().and_then(|f| read(f, 0, 1).and_then(|_| sys::send_file(f, 0, ALL))), bytes),
+            "sendfile:held-direct" => {
+                say(self.direct().and_then(|f| sys::send_file(f, 0, ALL)), bytes)
+            }
+            "sendfile:held-stat" => say(
+                self.plain()
+                    .and_then(|f| f.metadata().and_then(|_| sys::send_file(f, 0, ALL))),
+                bytes,
+            ),
+            "sendfile:held-read" => say(
+                self.plain()
+                    .and_then(|f| read(f, 0, 1).and_then(|_| sys::send_file(f, 0, ALL))),
+                bytes,
+            ),
             "sendfile:opened" => say(opened(0).and_then(|f| sys::send_file(&f, 0, ALL)), bytes),
-            "sendfile:opened-direct" => say(opened(libc::O_DIRECT).and_then(|f| sys::send_file(&f, 0, ALL)), bytes),
+            "sendfile:opened-direct" => say(
+                opened(libc::O_DIRECT).and_then(|f| sys::send_file(&f, 0, ALL)),
+                bytes,
+            ),
             "splice:held" => say(self.plain().and_then(|f| sys::splice(f, 0, ALL)), bytes),
-            "splice:held-stat" => say(self.plain().and_then(|f| f.metadata().and_then(|_| sys::splice(f, 0, ALL))), bytes),
+            "splice:held-stat" => say(
+                self.plain()
+                    .and_then(|f| f.metadata().and_then(|_| sys::splice(f, 0, ALL))),
+                bytes,
+            ),
             "splice:opened" => say(opened(0).and_then(|f| sys::splice(&f, 0, ALL)), bytes),
             "stat:held" => say(self.plain().and_then(File::metadata), stat),
             "stat:path" => say(metadata("f"), stat),
             "stat:other-name" => say(metadata("f2"), stat),
             "stat:parent" => say(metadata("."), stat),
-            "seek-end:held" => say(self.plain().and_then(|f| sys::seek(f, 0, libc::SEEK_END)), |n| n.to_string()),
-            "seek-hole:held" => say(self.plain().and_then(|f| sys::seek(f, 0, libc::SEEK_HOLE)), |n| n.to_string()),
-            "seek-hole:opened" => say(opened(0).and_then(|f| sys::seek(&f, 0, libc::SEEK_HOLE)), |n| n.to_string()),
+            "seek-end:held" => say(
+                self.plain().and_then(|f| sys::seek(f, 0, libc::SEEK_END)),
+                |n| n.to_string(),
+            ),
+            "seek-hole:held" => say(
+                self.plain().and_then(|f| sys::seek(f, 0, libc::SEEK_HOLE)),
+                |n| n.to_string(),
+            ),
+            "seek-hole:opened" => say(
+                opened(0).and_then(|f| sys::seek(&f, 0, libc::SEEK_HOLE)),
+                |n| n.to_string(),
+            ),
             "list:held" => names(self.directory().and_then(Directory::names)),
             "list:opened" => names(Directory::open(&self.dir).and_then(|mut d| d.names())),
-            // Root can read and write everything, but can execute only files that at least one user can execute.
+            // Root can read and write everything, but can execute only files that at least one user
+            // can execute.
             "access:path" => say(sys::access(&f, libc::X_OK), |()| "allowed".into()),
             // Starts at the directory, so the path to the mount does not matter.
             "access:user" => self.as_user(|d| d.access("f", libc::X_OK)),
             "open:user" => self.as_user(|d| d.open_file("f", libc::O_RDWR).map(drop)),
             "lookup:user" => self.as_user(|d| d.access("absent", libc::R_OK)),
-            "getxattr:held" => say(self.plain().and_then(|f| sys::get_xattr_of(f, "user.x")), bytes),
+            "getxattr:held" => say(
+                self.plain().and_then(|f| sys::get_xattr_of(f, "user.x")),
+                bytes,
+            ),
             "getxattr:path" => say(sys::get_xattr(&f, "user.x"), bytes),
             "listxattr:held" => say(self.plain().and_then(sys::list_xattr_of), |l| l.join(" ")),
             "listxattr:path" => say(sys::list_xattr(&f), |l| l.join(" ")),
-            "getacl:held" => say(self.plain().and_then(|f| sys::get_xattr_of(f, "system.posix_acl_access")), bytes),
+            "getacl:held" => say(
+                self.plain()
+                    .and_then(|f| sys::get_xattr_of(f, "system.posix_acl_access")),
+                bytes,
+            ),
             "getacl:path" => say(sys::get_xattr(&f, "system.posix_acl_access"), bytes),
-            "getacl-default:path" => say(sys::get_xattr(&self.dir, "system.posix_acl_default"), bytes),
+            "getacl-default:path" => {
+                say(sys::get_xattr(&self.dir, "system.posix_acl_default"), bytes)
+            }
             "inherit:made" => say(inherit(&self.dir), |found| found),
-            "readlink:path" => say(fs::read_link(self.dir.join("absent")), |t| t.display().to_string()),
+            "readlink:path" => say(fs::read_link(self.dir.join("absent")), |t| {
+                t.display().to_string()
+            }),
             "lookup:absent" => say(metadata("absent"), |m| m.ino().to_string()),
             "lookup:present" => say(metadata("f"), |m| m.ino().to_string()),
             "lookup:directory" => say(metadata("d"), |m| m.ino().to_string()),
-            "mapped-before:load" => say(self.mapping().and_then(|m| m.load(AT as usize, PAGE)), bytes),
+            "mapped-before:load" => say(
+                self.mapping().and_then(|m| m.load(AT as usize, PAGE)),
+                bytes,
+            ),
             "mapped-before:stat" => {
                 let asked = self.plain().and_then(File::metadata);
-                say(asked.and_then(|_| self.mapping()?.load(AT as usize, PAGE)), bytes)
+                say(
+                    asked.and_then(|_| self.mapping()?.load(AT as usize, PAGE)),
+                    bytes,
+                )
             }
             other => unreachable!("{other} is not a look"),
         }
     }
 
     fn as_user(&mut self, what: impl FnOnce(&Directory) -> io::Result<()>) -> Found {
-        say(self.directory().and_then(|d| sys::as_user(USER, || what(d))), |()| "allowed".into())
+        say(
+            self.directory()
+                .and_then(|d| sys::as_user(USER, || what(d))),
+            |()| "allowed".into(),
+        )
     }
 }

@@ -1,23 +1,25 @@
-//! Looks for stale results: `coherence DIR DIR… [--rounds N]`. The directories must show the same tree through the mounts of
-//! at least two nodes.
+//! Looks for stale results: `coherence DIR DIR… [--rounds N]`. The directories must show the same
+//! tree through the mounts of at least two nodes.
 //!
-//! Each *cell* is one change on one node, and one look at it from another node immediately afterwards. The result is stale if
-//! it differs from what the changing node itself finds. Before each change, the looking node has everything in its caches
-//! that could become stale. It has just done this look, and one look of every kind that fills a cache, by path and through
-//! the descriptors that it holds. In some rounds, all nodes first do all looks.
+//! Each *cell* is one change on one node, and one look at it from another node immediately
+//! afterwards. The result is stale if it differs from what the changing node itself finds. Before
+//! each change, the looking node has everything in its caches that could become stale. It has just
+//! done this look, and one look of every kind that fills a cache, by path and through the
+//! descriptors that it holds. In some rounds, all nodes first do all looks.
 //!
-//! With three or more nodes, all other nodes look at the same change, each with a different look. Each look is the first one
-//! on its node, so one round serves several cells. The nodes change roles in every round. A cell is left out if its change
-//! makes no difference to its look, so every cell that counts can fail. `--deaf` proves that: it returns results from before
-//! the change, and every cell must then be stale. Only then does the program end as if it had found a difference. The number
-//! of cells is known, so none can get lost unnoticed.
+//! With three or more nodes, all other nodes look at the same change, each with a different look.
+//! Each look is the first one on its node, so one round serves several cells. The nodes change
+//! roles in every round. A cell is left out if its change makes no difference to its look, so every
+//! cell that counts can fail. `--deaf` proves that: it returns results from before the change, and
+//! every cell must then be stale. Only then does the program end as if it had found a difference.
+//! The number of cells is known, so none can get lost unnoticed.
 //!
-//! Many cells run at the same time, each on a thread with its own directory. So waiting costs no time. The thread that
-//! makes a change also does the first look, with nothing in between. The looks of other nodes have their own threads, which wait
-//! for the change.
+//! Many cells run at the same time, each on a thread with its own directory. So waiting costs no
+//! time. The thread that makes a change also does the first look, with nothing in between. The
+//! looks of other nodes have their own threads, which wait for the change.
 //!
-//! No promise covers the results that the kernel returns without asking (`looks::truth`, docs/semantics.md). Such looks are
-//! run in only a few rounds, and counted separately.
+//! No promise covers the results that the kernel returns without asking (`looks::truth`,
+//! docs/semantics.md). Such looks are run in only a few rounds, and counted separately.
 
 mod changes;
 mod ground;
@@ -58,19 +60,23 @@ struct Args {
     /// The same for changes to directories, which mostly wait.
     #[arg(long, default_value_t = 24)]
     waiting_jobs: usize,
-    /// Return results from before the change. Every cell must then be stale, otherwise the program exits with 1.
+    /// Return results from before the change. Every cell must then be stale, otherwise the program
+    /// exits with 1.
     #[arg(long)]
     deaf: bool,
 }
 
-/// In one of this many rounds, all nodes do all looks before the change, and their results must agree.
+/// In one of this many rounds, all nodes do all looks before the change, and their results must
+/// agree.
 const THOROUGH: u32 = 32;
 
-/// The kernel caches names for a time that starts when the looking thread receives the reply. If a look takes this long, the
-/// machine is too busy for the promise to hold (docs/semantics.md). Such rounds are counted separately.
+/// The kernel caches names for a time that starts when the looking thread receives the reply. If a
+/// look takes this long, the machine is too busy for the promise to hold (docs/semantics.md). Such
+/// rounds are counted separately.
 const HELD_UP: Duration = Duration::from_millis(200);
 
-/// At most one in this many rounds may be held up. Otherwise the machine is too busy to prove anything.
+/// At most one in this many rounds may be held up. Otherwise the machine is too busy to prove
+/// anything.
 const HELD_UP_SHARE: u64 = 2;
 
 /// The number of cells with a promise, in which the change makes a difference to the look.
@@ -109,13 +115,20 @@ impl Cell {
         self.rounds += u32::from(right != before || found != right);
         if found != right {
             self.stale += 1;
-            let old = if found == before { " (as before the change)" } else { "" };
+            let old = if found == before {
+                " (as before the change)"
+            } else {
+                ""
+            };
             self.example = format!("found {found}{old}; expected {right}");
         }
     }
 
     fn line(&self) -> String {
-        format!("{}:{}: {} of {} rounds stale, e.g. {}", self.what, self.how, self.stale, self.rounds, self.example)
+        format!(
+            "{}:{}: {} of {} rounds stale, e.g. {}",
+            self.what, self.how, self.stale, self.rounds, self.example
+        )
     }
 }
 
@@ -156,26 +169,41 @@ fn get_ready(far: &mut View, how: &str) -> Ready {
         (found, clock().saturating_sub(since))
     };
     let (before, time) = look(looks::truth(how));
-    let longest = FILLING.into_iter().map(|how| look(how).1).max().unwrap_or_default();
-    // A look that changes the directory also waits until names expire, so its duration does not count.
-    let longest = if looks::is_quiet(how) { longest.max(time) } else { longest };
+    let longest = FILLING
+        .into_iter()
+        .map(|how| look(how).1)
+        .max()
+        .unwrap_or_default();
+    // A look that changes the directory also waits until names expire, so its duration does not
+    // count.
+    let longest = if looks::is_quiet(how) {
+        longest.max(time)
+    } else {
+        longest
+    };
     Ready { before, longest }
 }
 
 impl Matrix<'_> {
-    /// Finds the looks whose results a change affects on the node that makes it. Other looks cannot become stale.
+    /// Finds the looks whose results a change affects on the node that makes it. Other looks cannot
+    /// become stale.
     fn differing(&self, what: &'static str, changer: usize) -> io::Result<Vec<&'static str>> {
         let mut ground = self.grounds.take()?;
         ground.turn += 1;
-        let (quiet, loud): (Vec<&str>, Vec<&str>) = LOOKS.iter().partition(|how| looks::is_quiet(how));
+        let (quiet, loud): (Vec<&str>, Vec<&str>) =
+            LOOKS.iter().partition(|how| looks::is_quiet(how));
         let view = &mut ground.views[changer];
         changes::prepare(what, view.dir())?;
         // Looks that affect others run before them the first time, and after them the second time.
-        let mut before: BTreeMap<&str, Found> = loud.iter().map(|how| (*how, view.look(how))).collect();
+        let mut before: BTreeMap<&str, Found> =
+            loud.iter().map(|how| (*how, view.look(how))).collect();
         before.extend(quiet.iter().map(|how| (*how, view.look(looks::truth(how)))));
         changes::change(what, view.dir(), ground.turn)?;
         let all = quiet.iter().chain(&loud);
-        let found = all.filter(|how| view.look(looks::truth(how)) != before[**how]).copied().collect();
+        let found = all
+            .filter(|how| view.look(looks::truth(how)) != before[**how])
+            .copied()
+            .collect();
         changes::undo(what, view.dir(), ground.turn)?;
         self.grounds.put(ground);
         Ok(found)
@@ -189,25 +217,51 @@ impl Matrix<'_> {
         }
     }
 
-    /// Runs one round of some cells. `roles` names the changing node first, and then the looking ones.
-    fn play(&self, cells: &mut [Cell], ground: &mut Ground, roles: &[usize], thorough: bool) -> io::Result<()> {
+    /// Runs one round of some cells. `roles` names the changing node first, and then the looking
+    /// ones.
+    fn play(
+        &self,
+        cells: &mut [Cell],
+        ground: &mut Ground,
+        roles: &[usize],
+        thorough: bool,
+    ) -> io::Result<()> {
         ground.turn += 1;
         let (what, turn) = (cells[0].what, ground.turn);
         let mut views: Vec<Option<&mut View>> = ground.views.iter_mut().map(Some).collect();
         let mut view = |role: usize| views[roles[role]].take().expect("nobody has two roles");
         let near = view(0);
-        let mut far: Vec<(&mut View, &str)> = cells.iter().enumerate().map(|(n, cell)| (view(n + 1), cell.how)).collect();
-        // Alternate the node that prepares and undoes the change, so that the token comes from either side.
-        let other = if turn % 4 < 2 { far[0].0.dir() } else { near.dir() }.to_owned();
+        let mut far: Vec<(&mut View, &str)> = cells
+            .iter()
+            .enumerate()
+            .map(|(n, cell)| (view(n + 1), cell.how))
+            .collect();
+        // Alternate the node that prepares and undoes the change, so that the token comes from
+        // either side.
+        let other = if turn % 4 < 2 {
+            far[0].0.dir()
+        } else {
+            near.dir()
+        }
+        .to_owned();
         changes::prepare(what, &other)?;
         if thorough {
-            let all = || LOOKS.into_iter().filter(|how| looks::is_quiet(how) && looks::is_promised(how));
+            let all = || {
+                LOOKS
+                    .into_iter()
+                    .filter(|how| looks::is_quiet(how) && looks::is_promised(how))
+            };
             let right: Vec<Found> = all().map(|how| near.look(how)).collect();
             for (far, _) in &mut far {
-                all().zip(&right).for_each(|(how, right)| self.agree(what, how, right, &far.look(how)));
+                all()
+                    .zip(&right)
+                    .for_each(|(how, right)| self.agree(what, how, right, &far.look(how)));
             }
         }
-        let here: Vec<Found> = cells.iter().map(|cell| near.look(looks::truth(cell.how))).collect();
+        let here: Vec<Found> = cells
+            .iter()
+            .map(|cell| near.look(looks::truth(cell.how)))
+            .collect();
 
         let barrier = Barrier::new(far.len());
         let (others, (first, how)) = (far.split_off(1), far.remove(0));
@@ -217,7 +271,8 @@ impl Matrix<'_> {
                 scope.spawn(move || {
                     let far: &mut View = far;
                     let ready = get_ready(far, how);
-                    // The first wait ends when all nodes are ready, the second one when the change has been made.
+                    // The first wait ends when all nodes are ready, the second one when the change
+                    // has been made.
                     barrier.wait();
                     barrier.wait();
                     (ready, far.look(how))
@@ -227,17 +282,26 @@ impl Matrix<'_> {
             let ready = get_ready(first, how);
             barrier.wait();
             let since = clock();
-            let changed = changes::change(what, near.dir(), turn).map(|()| clock().saturating_sub(since));
+            let changed =
+                changes::change(what, near.dir(), turn).map(|()| clock().saturating_sub(since));
             barrier.wait();
             let mut seen = vec![(ready, first.look(how))];
-            seen.extend(others.into_iter().map(|other| other.join().expect("a look panicked")));
+            seen.extend(
+                others
+                    .into_iter()
+                    .map(|other| other.join().expect("a look panicked")),
+            );
             (changed, seen)
         });
         let changed = changed?;
         for ((cell, (ready, found)), here) in cells.iter_mut().zip(seen).zip(&here) {
             let truth = looks::truth(cell.how);
             self.agree(what, truth, here, &ready.before);
-            let found = if self.args.deaf { ready.before.clone() } else { found };
+            let found = if self.args.deaf {
+                ready.before.clone()
+            } else {
+                found
+            };
             cell.count(&ready, &found, &near.look(truth));
             cell.changing += changed;
         }
@@ -246,14 +310,26 @@ impl Matrix<'_> {
 
     /// Runs all rounds of some cells.
     fn play_all(&self, what: &'static str, hows: &[&'static str]) -> io::Result<Vec<Cell>> {
-        let mut cells: Vec<Cell> = hows.iter().map(|how| Cell { what, how, ..Cell::default() }).collect();
+        let mut cells: Vec<Cell> = hows
+            .iter()
+            .map(|how| Cell {
+                what,
+                how,
+                ..Cell::default()
+            })
+            .collect();
         let promised = hows.iter().all(|how| looks::is_promised(how));
-        let rounds = if promised { self.args.rounds } else { self.args.rounds.min(LOOSE_ROUNDS) };
+        let rounds = if promised {
+            self.args.rounds
+        } else {
+            self.args.rounds.min(LOOSE_ROUNDS)
+        };
         let nodes = self.args.dirs.len();
         let mut ground = None;
         // Some rounds may not count, so allow more than necessary.
         for round in 0..rounds * 2 + 10 {
-            if cells.iter().all(|cell| cell.rounds >= rounds) || self.failed.load(Ordering::SeqCst) {
+            if cells.iter().all(|cell| cell.rounds >= rounds) || self.failed.load(Ordering::SeqCst)
+            {
                 break;
             }
             let mut here = ground.take().map_or_else(|| self.grounds.take(), Ok)?;
@@ -264,7 +340,9 @@ impl Matrix<'_> {
             let roles: Vec<usize> = iter::once(changer).chain(others).collect();
             let thorough = round < 2 || round % THOROUGH == 0;
             self.play(&mut cells, &mut here, &roles, thorough)
-                .map_err(|error| io::Error::other(format!("{what} and {hows:?}, round {round}: {error}")))?;
+                .map_err(|error| {
+                    io::Error::other(format!("{what} and {hows:?}, round {round}: {error}"))
+                })?;
             if changes::is_of_directory(what) {
                 self.grounds.put(here);
             } else {
@@ -284,7 +362,9 @@ impl Matrix<'_> {
     fn work(&self, queue: &Mutex<VecDeque<Group>>) -> io::Result<()> {
         loop {
             let next = lock(queue).pop_front();
-            let Some((row, hows)) = next.filter(|_| !self.failed.load(Ordering::SeqCst)) else { return Ok(()) };
+            let Some((row, hows)) = next.filter(|_| !self.failed.load(Ordering::SeqCst)) else {
+                return Ok(());
+            };
             let cells = self.play_all(CHANGES[row], &hows)?;
             let mut row = lock(&self.rows[row]);
             row.left -= cells.len();
@@ -298,28 +378,49 @@ impl Matrix<'_> {
     /// Finds the cells, and runs them all.
     fn run(&mut self) -> io::Result<()> {
         for (number, what) in CHANGES.into_iter().enumerate() {
-            if !LOOKS.iter().any(|how| format!("{what}:{how}").contains(&self.args.only)) {
+            if !LOOKS
+                .iter()
+                .any(|how| format!("{what}:{how}").contains(&self.args.only))
+            {
                 continue;
             }
             let mut hows = self.differing(what, number % self.args.dirs.len())?;
             hows.retain(|how| format!("{what}:{how}").contains(&self.args.only));
-            self.rows[number].get_mut().unwrap_or_else(PoisonError::into_inner).left = hows.len();
+            self.rows[number]
+                .get_mut()
+                .unwrap_or_else(PoisonError::into_inner)
+                .left = hows.len();
             let queue = &self.queues[usize::from(changes::is_of_directory(what))];
             // A look that affects others runs alone.
-            let (quiet, loud): (Vec<_>, Vec<_>) = hows.into_iter().partition(|how| looks::is_quiet(how));
-            let (promised, loose): (Vec<_>, Vec<_>) = quiet.into_iter().partition(|how| looks::is_promised(how));
+            let (quiet, loud): (Vec<_>, Vec<_>) =
+                hows.into_iter().partition(|how| looks::is_quiet(how));
+            let (promised, loose): (Vec<_>, Vec<_>) =
+                quiet.into_iter().partition(|how| looks::is_promised(how));
             let lookers = self.args.dirs.len() - 1;
-            let groups = promised.chunks(lookers).chain(loose.chunks(lookers)).chain(loud.chunks(1));
+            let groups = promised
+                .chunks(lookers)
+                .chain(loose.chunks(lookers))
+                .chain(loud.chunks(1));
             lock(queue).extend(groups.map(|group| (number, group.to_vec())));
         }
         let (matrix, [ordinary, waiting]) = (&*self, &self.queues);
         thread::scope(|scope| {
-            let queues = iter::repeat_n(ordinary, self.args.jobs).chain(iter::repeat_n(waiting, self.args.waiting_jobs));
+            let queues = iter::repeat_n(ordinary, self.args.jobs)
+                .chain(iter::repeat_n(waiting, self.args.waiting_jobs));
             let workers: Vec<_> = queues
-                .map(|queue| scope.spawn(|| matrix.work(queue).inspect_err(|_| matrix.failed.store(true, Ordering::SeqCst))))
+                .map(|queue| {
+                    scope.spawn(|| {
+                        matrix
+                            .work(queue)
+                            .inspect_err(|_| matrix.failed.store(true, Ordering::SeqCst))
+                    })
+                })
                 .collect();
             // Wait for all workers before returning an error.
-            let ends: Vec<_> = workers.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();
+            let ends: Vec<_> = workers
+                .into_iter()
+                .map(|worker| worker.join().expect("a worker panicked"))
+                .collect();
             ends.into_iter().collect()
         })
     }
@@ -327,13 +428,21 @@ impl Matrix<'_> {
     /// Reports the results, and returns the exit code.
     fn sum_up(&self) -> u8 {
         let rows: Vec<_> = self.rows.iter().map(lock).collect();
-        let (promised, loose): (Vec<&Cell>, Vec<&Cell>) =
-            rows.iter().flat_map(|row| &row.done).partition(|cell| looks::is_promised(cell.how));
+        let (promised, loose): (Vec<&Cell>, Vec<&Cell>) = rows
+            .iter()
+            .flat_map(|row| &row.done)
+            .partition(|cell| looks::is_promised(cell.how));
         for how in LOOKS.into_iter().filter(|how| !looks::is_promised(how)) {
             let cells = || loose.iter().filter(|cell| cell.how == how);
-            let (stale, rounds) = cells().fold((0, 0), |sum, cell| (sum.0 + cell.stale, sum.1 + cell.rounds));
+            let (stale, rounds) = cells().fold((0, 0), |sum, cell| {
+                (sum.0 + cell.stale, sum.1 + cell.rounds)
+            });
             if rounds > 0 {
-                println!("{how}, which has no guarantee: {stale} of {rounds} rounds stale, for {} changes", cells().count());
+                println!(
+                    "{how}, which has no guarantee: {stale} of {rounds} rounds stale, for {} \
+                     changes",
+                    cells().count()
+                );
             }
         }
         let stale = promised.iter().filter(|cell| cell.stale > 0).count();
@@ -343,9 +452,15 @@ impl Matrix<'_> {
         let apart = |count: fn(&Cell) -> u32| promised.iter().map(|cell| count(cell)).sum::<u32>();
         let (held_up, old) = (apart(|cell| cell.held_up), apart(|cell| cell.held_up_stale));
         if held_up > 0 {
-            println!("{held_up} rounds do not count, since a thread was held up before the change; {old} of them were stale");
+            println!(
+                "{held_up} rounds do not count, since a thread was held up before the change; \
+                 {old} of them were stale"
+            );
         }
-        println!("{stale} stale of {cells} cells, at least {least} rounds for each, {rounds} in all, in {made} directories");
+        println!(
+            "{stale} stale of {cells} cells, at least {least} rounds for each, {rounds} in all, \
+             in {made} directories"
+        );
         let disagreements = self.disagreements.load(Ordering::SeqCst);
         if disagreements > 0 {
             println!("{disagreements} looks differed between nodes before a change");
@@ -356,16 +471,21 @@ impl Matrix<'_> {
         }
         if self.args.only.is_empty() && cells != PROMISED {
             lacking.push(format!(
-                "there are {cells} cells, not {PROMISED}: has a change lost its effect, or is the constant outdated?"
+                "there are {cells} cells, not {PROMISED}: has a change lost its effect, or is the \
+                 constant outdated?"
             ));
         }
         if u64::from(held_up) * HELD_UP_SHARE > rounds + u64::from(held_up) {
-            lacking.push(format!("{held_up} rounds were delayed, and {rounds} count: the machine is too busy"));
+            lacking.push(format!(
+                "{held_up} rounds were delayed, and {rounds} count: the machine is too busy"
+            ));
         }
         if self.args.deaf && stale < cells {
             lacking.push(format!("{} cells cannot fail", cells - stale));
         }
-        lacking.iter().for_each(|what| eprintln!("coherence: {what}"));
+        lacking
+            .iter()
+            .for_each(|what| eprintln!("coherence: {what}"));
         match stale > 0 || disagreements > 0 {
             // A stale result counts even if some cells were not tested.
             true if lacking.is_empty() || !self.args.deaf => FOUND,
@@ -377,12 +497,25 @@ impl Matrix<'_> {
 
 impl Row {
     fn tell(&self) {
-        let Some(what) = self.done.first().map(|cell| cell.what) else { return };
+        let Some(what) = self.done.first().map(|cell| cell.what) else {
+            return;
+        };
         let rounds: u32 = self.done.iter().map(|cell| cell.rounds).sum();
         let changing: Duration = self.done.iter().map(|cell| cell.changing).sum();
-        let stale = |promised| self.done.iter().filter(move |c| c.stale > 0 && looks::is_promised(c.how) == promised);
-        let (cells, bad, each) = (self.done.len(), stale(true).count(), changing / rounds.max(1));
-        println!("{what}: {cells} cells, {rounds} rounds, {bad} stale; a change took {} ms", each.as_millis());
+        let stale = |promised| {
+            self.done
+                .iter()
+                .filter(move |c| c.stale > 0 && looks::is_promised(c.how) == promised)
+        };
+        let (cells, bad, each) = (
+            self.done.len(),
+            stale(true).count(),
+            changing / rounds.max(1),
+        );
+        println!(
+            "{what}: {cells} cells, {rounds} rounds, {bad} stale; a change took {} ms",
+            each.as_millis()
+        );
         stale(true).for_each(|cell| println!("  {}", cell.line()));
     }
 }
@@ -392,7 +525,10 @@ fn main() -> ExitCode {
     let grounds = match Grounds::new(&args.dirs) {
         Ok(grounds) => grounds,
         Err(error) => {
-            eprintln!("coherence: cannot make a directory in {}: {error}", args.dirs[0].display());
+            eprintln!(
+                "coherence: cannot make a directory in {}: {error}",
+                args.dirs[0].display()
+            );
             return ExitCode::FAILURE;
         }
     };
@@ -413,5 +549,9 @@ fn main() -> ExitCode {
     if let Err(error) = matrix.grounds.remove() {
         eprintln!("coherence: cannot remove the test files: {error}");
     }
-    if result.is_ok() { ExitCode::from(end) } else { ExitCode::FAILURE }
+    if result.is_ok() {
+        ExitCode::from(end)
+    } else {
+        ExitCode::FAILURE
+    }
 }

@@ -1,4 +1,5 @@
-//! The side jobs of a soak. Each uses one feature as an administrator would, verifies the result, and removes what it has made.
+//! The side jobs of a soak. Each uses one feature as an administrator would, verifies the result,
+//! and removes what it has made.
 
 use harness::cluster::{RealCluster, run};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
@@ -17,7 +18,8 @@ use std::time::Duration;
 const COMMAND_TIME: Duration = Duration::from_secs(300);
 const QUOTA_MIB: usize = 8;
 const SET_FILES: u32 = 16;
-/// Together these files exceed the default cache. Each is too small to count as a stream, which would pass the cache.
+/// Together these files exceed the default cache. Each is too small to count as a stream, which
+/// would pass the cache.
 const ARCHIVE_FILES: usize = 36;
 const ARCHIVE_FILE_BYTES: usize = 16 << 20;
 const STORE_PORT: &str = "6379";
@@ -49,16 +51,56 @@ pub(crate) struct Job {
 }
 
 pub(crate) const JOBS: [Job; 10] = [
-    Job { name: "archive", pauses: 8, turn: |jobs, turn| jobs.archive(turn) },
-    Job { name: "snapshots", pauses: 230, turn: |jobs, turn| jobs.snapshots(turn) },
-    Job { name: "restore", pauses: 290, turn: |jobs, turn| jobs.restore(turn) },
-    Job { name: "quota", pauses: 170, turn: |jobs, turn| jobs.quota(turn) },
-    Job { name: "replication", pauses: 710, turn: |jobs, _| jobs.replication() },
-    Job { name: "volumes", pauses: 190, turn: |jobs, turn| jobs.volumes(turn) },
-    Job { name: "service", pauses: 310, turn: |jobs, turn| jobs.service(turn) },
-    Job { name: "store", pauses: 20, turn: |jobs, turn| jobs.store(turn) },
-    Job { name: "upkeep", pauses: 370, turn: |jobs, turn| jobs.upkeep(turn) },
-    Job { name: "monitoring", pauses: 15, turn: |jobs, turn| jobs.monitoring(turn) },
+    Job {
+        name: "archive",
+        pauses: 8,
+        turn: |jobs, turn| jobs.archive(turn),
+    },
+    Job {
+        name: "snapshots",
+        pauses: 230,
+        turn: |jobs, turn| jobs.snapshots(turn),
+    },
+    Job {
+        name: "restore",
+        pauses: 290,
+        turn: |jobs, turn| jobs.restore(turn),
+    },
+    Job {
+        name: "quota",
+        pauses: 170,
+        turn: |jobs, turn| jobs.quota(turn),
+    },
+    Job {
+        name: "replication",
+        pauses: 710,
+        turn: |jobs, _| jobs.replication(),
+    },
+    Job {
+        name: "volumes",
+        pauses: 190,
+        turn: |jobs, turn| jobs.volumes(turn),
+    },
+    Job {
+        name: "service",
+        pauses: 310,
+        turn: |jobs, turn| jobs.service(turn),
+    },
+    Job {
+        name: "store",
+        pauses: 20,
+        turn: |jobs, turn| jobs.store(turn),
+    },
+    Job {
+        name: "upkeep",
+        pauses: 370,
+        turn: |jobs, turn| jobs.upkeep(turn),
+    },
+    Job {
+        name: "monitoring",
+        pauses: 15,
+        turn: |jobs, turn| jobs.monitoring(turn),
+    },
 ];
 
 /// The cluster, and what the jobs remember between their turns.
@@ -79,7 +121,12 @@ fn text(path: &Path) -> String {
 
 /// The files that a restore or a clone must bring back.
 fn set_of(turn: usize) -> impl Iterator<Item = (String, Vec<u8>)> {
-    (0..SET_FILES).map(move |at| (format!("file-{at}"), pattern(turn as u32 * SET_FILES + at, 0, 100 << (at % 12))))
+    (0..SET_FILES).map(move |at| {
+        (
+            format!("file-{at}"),
+            pattern(turn as u32 * SET_FILES + at, 0, 100 << (at % 12)),
+        )
+    })
 }
 
 fn write_set(dir: &Path, turn: usize) -> io::Result<()> {
@@ -99,7 +146,10 @@ fn check_file(path: &Path, bytes: &[u8]) -> Outcome {
     match fs::read(path) {
         Ok(found) if found == bytes => Ok(()),
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
-        _ => Err(Trouble::Lost(format!("{} is lost or wrong", path.display()))),
+        _ => Err(Trouble::Lost(format!(
+            "{} is lost or wrong",
+            path.display()
+        ))),
     }
 }
 
@@ -107,7 +157,9 @@ fn check_file(path: &Path, bytes: &[u8]) -> Outcome {
 fn digest(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
     hasher.write(path.file_name().unwrap_or_default().as_encoded_bytes());
     if fs::metadata(path)?.is_dir() {
-        let mut paths = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let mut paths = fs::read_dir(path)?
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<Vec<_>>>()?;
         paths.sort();
         return paths.iter().try_for_each(|path| digest(path, hasher));
     }
@@ -122,18 +174,64 @@ fn digest(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
 impl<'a> Jobs<'a> {
     /// Turns all features on. The load has already made its directory.
     pub(crate) fn prepare(cluster: &'a RealCluster, nodes: usize) -> Outcome<Jobs<'a>> {
-        let jobs =
-            Jobs { cluster, nodes, snapshot: Mutex::default(), count: AtomicU64::new(0), archived: Mutex::new([false; _]) };
+        let jobs = Jobs {
+            cluster,
+            nodes,
+            snapshot: Mutex::default(),
+            count: AtomicU64::new(0),
+            archived: Mutex::new([false; _]),
+        };
         let dir = |name: &str| text(&cluster.mount(1).join(name));
-        ["archive", "restore", "quota", "service"].into_iter().try_for_each(|name| fs::create_dir(dir(name)))?;
+        ["archive", "restore", "quota", "service"]
+            .into_iter()
+            .try_for_each(|name| fs::create_dir(dir(name)))?;
         File::open(cluster.mount(1))?.sync_all()?;
-        jobs.on(1, &["quota", "set", &dir("quota"), "--size", &format!("{QUOTA_MIB}M")])?;
+        jobs.on(
+            1,
+            &[
+                "quota",
+                "set",
+                &dir("quota"),
+                "--size",
+                &format!("{QUOTA_MIB}M"),
+            ],
+        )?;
         jobs.on(1, &["quota", "set", &dir("load"), "--files", "1M"])?;
-        jobs.on(1, &["snapshot", "schedule", "dev", "--hourly", "1", "--yes"])?;
+        jobs.on(
+            1,
+            &["snapshot", "schedule", "dev", "--hourly", "1", "--yes"],
+        )?;
         let copy = text(&cluster.dir().join("state/copy"));
-        jobs.on(1, &["replicate", "add", "dev", &copy, "--dir", "/load", "--exclude", "large", "--exclude", "pool-*"])?;
+        jobs.on(
+            1,
+            &[
+                "replicate",
+                "add",
+                "dev",
+                &copy,
+                "--dir",
+                "/load",
+                "--exclude",
+                "large",
+                "--exclude",
+                "pool-*",
+            ],
+        )?;
         let script = "while :; do echo $$ > beat; sync beat; echo beat; sleep 5; done";
-        jobs.on(1, &["ha", "add", "beat", "--dir", &dir("service"), "--", "sh", "-c", script])?;
+        jobs.on(
+            1,
+            &[
+                "ha",
+                "add",
+                "beat",
+                "--dir",
+                &dir("service"),
+                "--",
+                "sh",
+                "-c",
+                script,
+            ],
+        )?;
         jobs.on(1, &["kv", "add", "store", "--listen", STORE_PORT])?;
         Ok(jobs)
     }
@@ -145,12 +243,20 @@ impl<'a> Jobs<'a> {
     /// Runs a program in the network of a node.
     fn exec(&self, node: usize, args: &[&str]) -> Outcome<String> {
         let mut command = Command::new(self.cluster.program());
-        command.args(["dev", "--dir"]).arg(self.cluster.dir()).args(["exec", &node.to_string(), "--"]).args(args);
+        command
+            .args(["dev", "--dir"])
+            .arg(self.cluster.dir())
+            .args(["exec", &node.to_string(), "--"])
+            .args(args);
         match run(command, COMMAND_TIME)? {
             output if output.code == 0 => Ok(output.text),
             output => {
                 let said = [output.errors.trim(), output.text.trim()].join(" ");
-                Err(Trouble::Failed(format!("'{}' on n{node} ends with {}: {said:.600}", args.join(" "), output.code)))
+                Err(Trouble::Failed(format!(
+                    "'{}' on n{node} ends with {}: {said:.600}",
+                    args.join(" "),
+                    output.code
+                )))
             }
         }
     }
@@ -163,21 +269,40 @@ impl<'a> Jobs<'a> {
     /// The names in a list that a command prints as JSON.
     fn names(&self, node: usize, args: &[&str], key: &str) -> Outcome<Vec<String>> {
         let all: Value = serde_json::from_str(&self.on(node, args)?).map_err(io::Error::from)?;
-        let list = all[key].as_array().ok_or_else(|| Trouble::Failed(format!("'{}' prints no {key}", args.join(" "))))?;
-        Ok(list.iter().filter_map(|one| Some(one["name"].as_str()?.to_owned())).collect())
+        let list = all[key]
+            .as_array()
+            .ok_or_else(|| Trouble::Failed(format!("'{}' prints no {key}", args.join(" "))))?;
+        Ok(list
+            .iter()
+            .filter_map(|one| Some(one["name"].as_str()?.to_owned()))
+            .collect())
     }
 
     /// Deletes the snapshots with this word in their names, also those that a failed turn has left.
     fn delete_snapshots(&self, node: usize, word: &str) -> Outcome {
-        let names = self.names(node, &["snapshot", "list", "dev", "--json", "--no-space"], "snapshots")?;
+        let names = self.names(
+            node,
+            &["snapshot", "list", "dev", "--json", "--no-space"],
+            "snapshots",
+        )?;
         let mut names = names.iter().filter(|name| name.contains(word));
-        names.try_for_each(|name| self.on(node, &["snapshot", "delete", "dev", name]).map(drop))
+        names.try_for_each(|name| {
+            self.on(node, &["snapshot", "delete", "dev", name])
+                .map(drop)
+        })
     }
 
-    /// Writes each file once. Then all nodes read them in turn, so that their caches fill and evict.
+    /// Writes each file once. Then all nodes read them in turn, so that their caches fill and
+    /// evict.
     fn archive(&self, turn: usize) -> Outcome {
-        let (dir, at) = (self.cluster.mount(self.node(turn)).join("archive"), turn / self.nodes % ARCHIVE_FILES);
-        let (path, bytes) = (dir.join(at.to_string()), pattern(at as u32, 0, ARCHIVE_FILE_BYTES));
+        let (dir, at) = (
+            self.cluster.mount(self.node(turn)).join("archive"),
+            turn / self.nodes % ARCHIVE_FILES,
+        );
+        let (path, bytes) = (
+            dir.join(at.to_string()),
+            pattern(at as u32, 0, ARCHIVE_FILE_BYTES),
+        );
         if !self.archived.lock()[at] {
             fs::write(&path, &bytes)?;
             File::open(&path)?.sync_all()?;
@@ -185,15 +310,28 @@ impl<'a> Jobs<'a> {
             self.archived.lock()[at] = true;
         }
         // Otherwise the kernel would answer.
-        posix_fadvise(File::open(&path)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).map_err(io::Error::from)?;
+        posix_fadvise(
+            File::open(&path)?,
+            0,
+            0,
+            PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+        )
+        .map_err(io::Error::from)?;
         check_file(&path, &bytes)
     }
 
     /// Reads a part of a snapshot.
     fn digest_snapshot(&self, node: usize, turn: usize) -> io::Result<u64> {
-        let (load, mut hasher) = (self.cluster.mount(node).join(format!(".snapshots/turn-{turn}/load")), DefaultHasher::new());
+        let (load, mut hasher) = (
+            self.cluster
+                .mount(node)
+                .join(format!(".snapshots/turn-{turn}/load")),
+            DefaultHasher::new(),
+        );
         let large = format!("n{}/large", self.node(turn / self.nodes));
-        ["trees", "log", &large].into_iter().try_for_each(|part| digest(&load.join(part), &mut hasher))?;
+        ["trees", "log", &large]
+            .into_iter()
+            .try_for_each(|part| digest(&load.join(part), &mut hasher))?;
         Ok(hasher.finish())
     }
 
@@ -203,10 +341,15 @@ impl<'a> Jobs<'a> {
         if let Some((taken, digest)) = last
             && self.digest_snapshot(node, taken)? != digest
         {
-            return Err(Trouble::Lost(format!("n{node} reads other bytes in the snapshot turn-{taken}")));
+            return Err(Trouble::Lost(format!(
+                "n{node} reads other bytes in the snapshot turn-{taken}"
+            )));
         }
         self.delete_snapshots(node, "turn-")?;
-        self.on(node, &["snapshot", "create", "dev", &format!("turn-{turn}")])?;
+        self.on(
+            node,
+            &["snapshot", "create", "dev", &format!("turn-{turn}")],
+        )?;
         *self.snapshot.lock() = Some((turn, self.digest_snapshot(node, turn)?));
         Ok(())
     }
@@ -219,20 +362,28 @@ impl<'a> Jobs<'a> {
         self.on(node, &["snapshot", "create", "dev", &name])?;
         write_set(&dir(turn + 1), turn + 1)?;
         fs::remove_file(dir(turn + 1).join("file-3"))?;
-        self.on(node, &["snapshot", "restore", "dev", &name, "/restore", "--yes"])?;
+        self.on(
+            node,
+            &["snapshot", "restore", "dev", &name, "/restore", "--yes"],
+        )?;
         check_set(&dir(turn + 2), turn)?;
         self.delete_snapshots(node, "restore-")
     }
 
     /// Writes until the quota refuses.
     fn quota(&self, turn: usize) -> Outcome {
-        let (path, piece) = (self.cluster.mount(self.node(turn)).join("quota/file"), pattern(turn as u32, 0, 1 << 20));
+        let (path, piece) = (
+            self.cluster.mount(self.node(turn)).join("quota/file"),
+            pattern(turn as u32, 0, 1 << 20),
+        );
         let mut file = File::create(&path)?;
         let written = (0..2 * QUOTA_MIB).try_for_each(|_| file.write_all(&piece));
         drop(file);
         fs::remove_file(path)?;
         match written {
-            Ok(()) => Err(Trouble::Failed("a file has grown to twice its quota".into())),
+            Ok(()) => Err(Trouble::Failed(
+                "a file has grown to twice its quota".into(),
+            )),
             Err(error) if error.kind() == ErrorKind::QuotaExceeded => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -245,7 +396,10 @@ impl<'a> Jobs<'a> {
 
     fn volumes(&self, turn: usize) -> Outcome {
         let (node, other) = (self.node(turn), self.node(turn + 1));
-        let path = |node, name| self.on(node, &["volume", "path", name]).map(|path| PathBuf::from(path.trim()));
+        let path = |node, name| {
+            self.on(node, &["volume", "path", name])
+                .map(|path| PathBuf::from(path.trim()))
+        };
         for name in self.names(node, &["status", "--json"], "volumes")? {
             self.on(node, &["volume", "remove", &name, "--yes"])?;
         }
@@ -259,31 +413,72 @@ impl<'a> Jobs<'a> {
 
     fn service(&self, turn: usize) -> Outcome {
         self.on(self.node(turn), &["ha", "move", "beat"])?;
-        self.on(self.node(turn), &["ha", "logs", "beat", "--lines", "3"]).map(drop)
+        self.on(self.node(turn), &["ha", "logs", "beat", "--lines", "3"])
+            .map(drop)
     }
 
     /// Counts in the store, and sets a key that expires.
     fn store(&self, turn: usize) -> Outcome {
-        let call = |args: &[&str]| self.exec(self.node(turn), &[&["redis-cli", "-e", "-p", STORE_PORT], args].concat());
+        let call = |args: &[&str]| {
+            self.exec(
+                self.node(turn),
+                &[&["redis-cli", "-e", "-p", STORE_PORT], args].concat(),
+            )
+        };
         for line in call(&["-r", "20", "INCR", "count"])?.lines() {
-            let count: u64 = line.parse().map_err(|_| Trouble::Failed(format!("the store replies '{line}'")))?;
+            let count: u64 = line
+                .parse()
+                .map_err(|_| Trouble::Failed(format!("the store replies '{line}'")))?;
             let last = self.count.swap(count, Ordering::SeqCst);
             if count <= last {
-                return Err(Trouble::Lost(format!("the store's count went back from {last} to {count}")));
+                return Err(Trouble::Lost(format!(
+                    "the store's count went back from {last} to {count}"
+                )));
             }
         }
-        call(&["SET", &format!("key-{turn}"), &"value".repeat(2000), "EX", "60"]).map(drop)
+        call(&[
+            "SET",
+            &format!("key-{turn}"),
+            &"value".repeat(2000),
+            "EX",
+            "60",
+        ])
+        .map(drop)
     }
 
     fn upkeep(&self, turn: usize) -> Outcome {
-        let commands: [&[&str]; 4] = [&["gc", "start", "dev"], &["fsck", "dev"], &["scrub", "start"], &["fs", "trim", "dev"]];
-        self.on(self.node(turn), commands[turn % commands.len()]).map(drop)
+        let commands: [&[&str]; 4] = [
+            &["gc", "start", "dev"],
+            &["fsck", "dev"],
+            &["scrub", "start"],
+            &["fs", "trim", "dev"],
+        ];
+        self.on(self.node(turn), commands[turn % commands.len()])
+            .map(drop)
     }
 
     fn monitoring(&self, turn: usize) -> Outcome {
         let node = self.node(turn);
-        self.exec(node, &["curl", "-fsS", "--noproxy", "*", "--max-time", "60", &format!("{PAGE}/metrics"), PAGE])?;
-        let commands: [&[&str]; 5] = [&["events"], &["locks"], &["quota", "list"], &["ha", "status"], &["volume", "list"]];
+        self.exec(
+            node,
+            &[
+                "curl",
+                "-fsS",
+                "--noproxy",
+                "*",
+                "--max-time",
+                "60",
+                &format!("{PAGE}/metrics"),
+                PAGE,
+            ],
+        )?;
+        let commands: [&[&str]; 5] = [
+            &["events"],
+            &["locks"],
+            &["quota", "list"],
+            &["ha", "status"],
+            &["volume", "list"],
+        ];
         self.on(node, commands[turn % commands.len()]).map(drop)
     }
 }

@@ -14,12 +14,13 @@
 //! | `restart` | the daemon hands its mounts to a new one. No call may fail |
 //! | `power` | all daemons are killed, and their disks lose a part of the data that was not flushed |
 //!
-//! After each round, another node reads back all data that was acknowledged. At the end, every node does. The program
-//! measures how long calls on the *other* nodes took, and for how long none of them ended after the start of each epoch. It
-//! needs root and /dev/fuse.
+//! After each round, another node reads back all data that was acknowledged. At the end, every node
+//! does. The program measures how long calls on the *other* nodes took, and for how long none of
+//! them ended after the start of each epoch. It needs root and /dev/fuse.
 //!
-//! Every call must end, and `status` must not be content beside a call that has made no progress for 15 s. A fault may undo calls
-//! that no `fsync` has followed. The program acknowledges such losses, so that the load can write again.
+//! Every call must end, and `status` must not be content beside a call that has made no progress
+//! for 15 s. A fault may undo calls that no `fsync` has followed. The program acknowledges such
+//! losses, so that the load can write again.
 //!
 //! The module `soak` has the long run with all features.
 
@@ -81,10 +82,12 @@ struct Args {
     /// Where to keep the daemons' logs.
     #[arg(long)]
     logs: Option<PathBuf>,
-    /// Run all loads and all features for --seconds, and also fail if memory, descriptors, threads or space keep growing.
+    /// Run all loads and all features for --seconds, and also fail if memory, descriptors, threads
+    /// or space keep growing.
     #[arg(long, requires = "seconds", conflicts_with = "load")]
     soak: bool,
-    /// The pause between two steps of a load, in milliseconds. In a soak, all other pauses follow it [default in a soak: 250].
+    /// The pause between two steps of a load, in milliseconds. In a soak, all other pauses follow
+    /// it [default in a soak: 250].
     #[arg(long, default_value_t = 20, default_value_if("soak", "true", "250"), value_parser = clap::value_parser!(u64).range(1..=500))]
     pace: u64,
     /// Where a soak writes its samples.
@@ -104,13 +107,19 @@ impl Args {
     /// Refuses a soak that cannot work.
     fn check_soak(&self) -> Result<(), String> {
         if self.faults.contains(&Fault::Power) {
-            return Err("a soak needs daemons that live through it: leave out the fault 'power'".into());
+            return Err(
+                "a soak needs daemons that live through it: leave out the fault 'power'".into(),
+            );
         }
         if self.nodes < 3 || self.seconds < Some(60) {
             return Err("a soak needs at least 3 nodes and 60 seconds".into());
         }
-        let missing = soak::PROGRAMS.into_iter().find(|program| !harness::sys::is_installed(program));
-        missing.map_or(Ok(()), |program| Err(format!("a soak needs the program '{program}': install it")))
+        let missing = soak::PROGRAMS
+            .into_iter()
+            .find(|program| !harness::sys::is_installed(program));
+        missing.map_or(Ok(()), |program| {
+            Err(format!("a soak needs the program '{program}': install it"))
+        })
     }
 }
 
@@ -128,7 +137,10 @@ enum Fault {
 
 impl Fault {
     fn ends_daemon(self) -> bool {
-        matches!(self, Fault::Kill | Fault::Crash | Fault::Restart | Fault::Power)
+        matches!(
+            self,
+            Fault::Kill | Fault::Crash | Fault::Restart | Fault::Power
+        )
     }
 }
 
@@ -160,14 +172,28 @@ struct Rounds {
 
 impl Rounds {
     fn start(args: &Args) -> Result<Rounds, String> {
-        let netns = args.soak || args.faults().iter().any(|fault| matches!(fault, Fault::Cut | Fault::Pair | Fault::Slow));
+        let netns = args.soak
+            || args
+                .faults()
+                .iter()
+                .any(|fault| matches!(fault, Fault::Cut | Fault::Pair | Fault::Slow));
         let small = Duration::from_millis(args.pace);
         let (kinds, large, disk_size) = match &args.load[..] {
-            _ if args.soak => (Kind::value_variants(), small * LARGE_PAUSES, if args.mib <= 96 { "2600M" } else { "32G" }),
+            _ if args.soak => (
+                Kind::value_variants(),
+                small * LARGE_PAUSES,
+                if args.mib <= 96 { "2600M" } else { "32G" },
+            ),
             kinds @ [Kind::Small] => (kinds, small, "1G"),
             kinds => (kinds, small, "8G"),
         };
-        let cluster = RealCluster::up(&Options { nodes: args.nodes, netns, disk_size, copies: 2, ..Options::default() });
+        let cluster = RealCluster::up(&Options {
+            nodes: args.nodes,
+            netns,
+            disk_size,
+            copies: 2,
+            ..Options::default()
+        });
         let nodes: Vec<usize> = (1..=args.nodes).collect();
         let mut disks = Vec::new();
         if args.faults().contains(&Fault::Power) {
@@ -178,9 +204,22 @@ impl Rounds {
         cluster.wait_healthy();
         let load = Load::start(cluster.mounts(), kinds, args.mib, Pace { small, large })
             .map_err(|e| format!("the load does not start: {e}"))?;
-        let heal_time = if args.soak { soak::HEAL_TIME } else { HEAL_TIME };
+        let heal_time = if args.soak {
+            soak::HEAL_TIME
+        } else {
+            HEAL_TIME
+        };
         let (forgives, is_over) = Default::default();
-        Ok(Rounds { load, cluster, disks, nodes, silence: Duration::from_secs(args.silence), heal_time, forgives, is_over })
+        Ok(Rounds {
+            load,
+            cluster,
+            disks,
+            nodes,
+            silence: Duration::from_secs(args.silence),
+            heal_time,
+            forgives,
+            is_over,
+        })
     }
 
     /// The nodes whose calls may fail.
@@ -201,7 +240,8 @@ impl Rounds {
         }
     }
 
-    /// Acknowledges the losses of all nodes. That fails while a node is still away, so the caller repeats it.
+    /// Acknowledges the losses of all nodes. That fails while a node is still away, so the caller
+    /// repeats it.
     fn forgive(&self) {
         drop(self.cluster.pulsar(1, &["losses", "ack"]));
     }
@@ -210,15 +250,32 @@ impl Rounds {
     fn watch(&self) -> u64 {
         let (mut watch, mut found) = (Watch::default(), 0);
         self.meanwhile(|| {
-            let older_than = |age| self.load.open_calls().into_iter().filter(move |call| call.ended - call.begun >= age);
-            for node in self.nodes.iter().filter(|node| older_than(SUSPECT_TIME).any(|call| call.node == **node)) {
-                if let Some(what) = watch.judge(*node, self.cluster.status(*node).as_ref(), &self.load.open_calls()) {
+            let older_than = |age| {
+                self.load
+                    .open_calls()
+                    .into_iter()
+                    .filter(move |call| call.ended - call.begun >= age)
+            };
+            for node in self
+                .nodes
+                .iter()
+                .filter(|node| older_than(SUSPECT_TIME).any(|call| call.node == **node))
+            {
+                if let Some(what) = watch.judge(
+                    *node,
+                    self.cluster.status(*node).as_ref(),
+                    &self.load.open_calls(),
+                ) {
                     eprintln!("{what}");
                     found += 1;
                 }
             }
             if let Some(Call { node, what, .. }) = older_than(self.silence + CALL_TIME).next() {
-                let status = self.cluster.pulsar(node, &["status", "-x"]).map(|output| output.text).unwrap_or_default();
+                let status = self
+                    .cluster
+                    .pulsar(node, &["status", "-x"])
+                    .map(|output| output.text)
+                    .unwrap_or_default();
                 eprintln!("n{node}: {what} never ends, and status says:\n{status}");
                 found += 1;
                 self.abort();
@@ -234,13 +291,18 @@ impl Rounds {
         self.cluster.kill(&self.nodes);
     }
 
-    /// Gives the empty space back to the pool, again and again. Prints how often the file system has grown and shrunk.
+    /// Gives the empty space back to the pool, again and again. Prints how often the file system
+    /// has grown and shrunk.
     fn trim(&self) {
         let (mut last, mut grown, mut shrunk) = (None, 0, 0);
         self.meanwhile(|| {
             // A trim fails while a node is away.
             drop(self.cluster.pulsar(1, &["fs", "trim", "dev"]));
-            if let Some(mirrors) = self.cluster.status(1).and_then(|status| Some(status["mirrors"].as_array()?.len())) {
+            if let Some(mirrors) = self
+                .cluster
+                .status(1)
+                .and_then(|status| Some(status["mirrors"].as_array()?.len()))
+            {
                 let before = last.replace(mirrors).unwrap_or(mirrors);
                 grown += u32::from(mirrors > before);
                 shrunk += u32::from(mirrors < before);
@@ -255,8 +317,19 @@ impl Rounds {
         let cluster = &self.cluster;
         match fault {
             Fault::Kill | Fault::Crash => {
-                cluster.verb(if fault == Fault::Kill { "kill" } else { "crash" }, &[victim]);
-                if let Some(other) = self.nodes.iter().find(|node| **node != victim && turn % 2 == 1) {
+                cluster.verb(
+                    if fault == Fault::Kill {
+                        "kill"
+                    } else {
+                        "crash"
+                    },
+                    &[victim],
+                );
+                if let Some(other) = self
+                    .nodes
+                    .iter()
+                    .find(|node| **node != victim && turn % 2 == 1)
+                {
                     cluster.wait_status(*other, "the node is down", SETTLE_TIME, |status| {
                         status["nodes"][victim - 1]["up"] == false
                     });
@@ -264,15 +337,26 @@ impl Rounds {
                 cluster.start(&[victim]);
             }
             Fault::Freeze | Fault::Cut => {
-                let (begin, end) = if fault == Fault::Freeze { ("pause", "resume") } else { ("cut", "heal") };
+                let (begin, end) = if fault == Fault::Freeze {
+                    ("pause", "resume")
+                } else {
+                    ("cut", "heal")
+                };
                 cluster.verb(begin, &[victim]);
                 std::thread::sleep(self.silence);
                 cluster.verb(end, &[victim]);
             }
             Fault::Pair => {
-                let (one, other) = (victim.to_string(), (victim % self.nodes.len() + 1).to_string());
+                let (one, other) = (
+                    victim.to_string(),
+                    (victim % self.nodes.len() + 1).to_string(),
+                );
                 let cut = ["cut", &one, "--from", &other];
-                cluster.dev(&cut.into_iter().chain((turn % 2 == 1).then_some("--one-way")).collect::<Vec<_>>());
+                cluster.dev(
+                    &cut.into_iter()
+                        .chain((turn % 2 == 1).then_some("--one-way"))
+                        .collect::<Vec<_>>(),
+                );
                 std::thread::sleep(self.silence);
                 cluster.verb("heal", &[victim]);
             }
@@ -282,18 +366,24 @@ impl Rounds {
                 cluster.verb("heal", &self.nodes);
             }
             Fault::Restart => {
-                let output = cluster.pulsar(victim, &["restart"]).map_err(|e| e.to_string())?;
+                let output = cluster
+                    .pulsar(victim, &["restart"])
+                    .map_err(|e| e.to_string())?;
                 if output.code != 0 {
                     return Err(format!("n{victim} does not restart: {}", output.errors));
                 }
             }
             Fault::Power => {
                 cluster.kill(&self.nodes);
-                self.disks.iter().zip(1..).for_each(|(disk, at)| disk.order(&format!("lose {}", turn * 16 + at)));
+                self.disks
+                    .iter()
+                    .zip(1..)
+                    .for_each(|(disk, at)| disk.order(&format!("lose {}", turn * 16 + at)));
                 cluster.start(&self.nodes);
             }
         }
-        self.forgives.store(!self.victims(fault, victim).is_empty(), Ordering::SeqCst);
+        self.forgives
+            .store(!self.victims(fault, victim).is_empty(), Ordering::SeqCst);
         cluster.wait_healthy_within(self.heal_time);
         self.load.settle(SETTLE_TIME)?;
         if self.forgives.swap(false, Ordering::SeqCst) {
@@ -301,14 +391,27 @@ impl Rounds {
         }
         // From now on, a content status means something again.
         cluster.wait_status(victim, "no loss", SETTLE_TIME, |status| {
-            status["problems"].as_array().is_some_and(|problems| problems.iter().all(|problem| problem["code"] != "data_lost"))
+            status["problems"].as_array().is_some_and(|problems| {
+                problems
+                    .iter()
+                    .all(|problem| problem["code"] != "data_lost")
+            })
         });
         Ok(())
     }
 
-    fn round(&self, fault: Fault, victim: usize, turn: usize, tally: &mut Tally) -> Result<(), String> {
+    fn round(
+        &self,
+        fault: Fault,
+        victim: usize,
+        turn: usize,
+        tally: &mut Tally,
+    ) -> Result<(), String> {
         let victims = self.victims(fault, victim);
-        let leader = self.cluster.status(victim).and_then(|status| Some(status["leader"].as_str()? == format!("n{victim}")));
+        let leader = self
+            .cluster
+            .status(victim)
+            .and_then(|status| Some(status["leader"].as_str()? == format!("n{victim}")));
         let lost = self.load.complaints().0;
         victims.iter().for_each(|node| self.load.excuse(*node));
         drop(self.load.take_calls());
@@ -316,29 +419,50 @@ impl Rounds {
         self.fault(fault, victim, turn)?;
         let mut calls = self.load.take_calls();
         calls.retain(|call| !victims.contains(&call.node));
-        let whom = if matches!(fault, Fault::Power | Fault::Slow) { "all".into() } else { format!("n{victim}") };
+        let whom = if matches!(fault, Fault::Power | Fault::Slow) {
+            "all".into()
+        } else {
+            format!("n{victim}")
+        };
         let led = if leader == Some(true) { " (led)" } else { "" };
-        println!("{fault:?} {whom}{led}: healthy again after {:.1?}", clock() - begun);
+        println!(
+            "{fault:?} {whom}{led}: healthy again after {:.1?}",
+            clock() - begun
+        );
         if fault != Fault::Power {
             let longest = calls.iter().max_by_key(|call| call.ended - call.begun);
-            if let Some(Call { node, what, begun: from, ended }) = longest {
+            if let Some(Call {
+                node,
+                what,
+                begun: from,
+                ended,
+            }) = longest
+            {
                 println!(
                     "  longest: {:.2?} for {what} on n{node}, {:.1?} after the fault",
                     *ended - *from,
                     from.saturating_sub(begun)
                 );
             }
-            tally.stalls.push(longest.map_or(Duration::ZERO, |call| call.ended - call.begun));
+            tally
+                .stalls
+                .push(longest.map_or(Duration::ZERO, |call| call.ended - call.begun));
             for (epoch, at) in self.epochs().into_iter().filter(|(_, at)| *at > begun) {
                 let held = standstill(&calls, at, EPOCH_TIME);
-                println!("  epoch {epoch}: {:.1?} after the fault, held others up for {held:.2?}", at - begun);
+                println!(
+                    "  epoch {epoch}: {:.1?} after the fault, held others up for {held:.2?}",
+                    at - begun
+                );
                 tally.epochs.push(held);
             }
         }
         let files = self.load.check_new();
         if fault == Fault::Power {
             // Stop the load, because a file system that changes during a check may look damaged.
-            let output = self.load.rest(SETTLE_TIME, || self.cluster.pulsar(1, &["fsck", "dev"]))?.map_err(|e| e.to_string())?;
+            let output = self
+                .load
+                .rest(SETTLE_TIME, || self.cluster.pulsar(1, &["fsck", "dev"]))?
+                .map_err(|e| e.to_string())?;
             if output.code != 0 {
                 return Err(format!("fsck finds:\n{}{}", output.text, output.errors));
             }
@@ -352,30 +476,49 @@ impl Rounds {
     /// Runs all rounds, and then reads all acknowledged data.
     fn play(&self, args: &Args, tallies: &mut BTreeMap<Fault, Tally>) -> Result<(), String> {
         self.load.settle(SETTLE_TIME)?;
-        let end = args.seconds.map(|seconds| clock() + Duration::from_secs(seconds));
-        let mut rounds = (0..).take_while(|round| end.map_or(*round < args.rounds, |end| clock() < end));
+        let end = args
+            .seconds
+            .map(|seconds| clock() + Duration::from_secs(seconds));
+        let mut rounds =
+            (0..).take_while(|round| end.map_or(*round < args.rounds, |end| clock() < end));
         let faults = args.faults();
         let result = rounds.try_for_each(|round| {
             let (fault, turn) = (faults[round % faults.len()], round / faults.len());
-            self.round(fault, turn % self.nodes.len() + 1, turn, tallies.entry(fault).or_default())
+            self.round(
+                fault,
+                turn % self.nodes.len() + 1,
+                turn,
+                tallies.entry(fault).or_default(),
+            )
         });
-        println!("{} acknowledged files read at the end", self.load.check_all());
+        println!(
+            "{} acknowledged files read at the end",
+            self.load.check_all()
+        );
         result
     }
 
     /// Finds in the daemons' logs when each epoch started on the first node that adopted it.
     fn epochs(&self) -> BTreeMap<u64, Duration> {
-        let of_day = |time: Duration| Duration::from_nanos((time.as_nanos() % DAY.as_nanos()) as u64);
-        let real = nix::time::clock_gettime(nix::time::ClockId::CLOCK_REALTIME).map(Duration::from).unwrap_or_default();
+        let of_day =
+            |time: Duration| Duration::from_nanos((time.as_nanos() % DAY.as_nanos()) as u64);
+        let real = nix::time::clock_gettime(nix::time::ClockId::CLOCK_REALTIME)
+            .map(Duration::from)
+            .unwrap_or_default();
         let (real, now) = (of_day(real), clock());
         let mut epochs = BTreeMap::new();
         for node in &self.nodes {
             let log = std::fs::read(self.log(*node)).unwrap_or_default();
             for line in String::from_utf8_lossy(&log).lines() {
-                let epoch = line.split_once(" epoch e").and_then(|(_, rest)| rest.split_once(": up are")?.0.parse().ok());
+                let epoch = line
+                    .split_once(" epoch e")
+                    .and_then(|(_, rest)| rest.split_once(": up are")?.0.parse().ok());
                 if let (Some(epoch), Some(time)) = (epoch, time_of_day(line)) {
                     let at = now.saturating_sub(of_day(real + DAY - time));
-                    epochs.entry(epoch).and_modify(|first: &mut Duration| *first = at.min(*first)).or_insert(at);
+                    epochs
+                        .entry(epoch)
+                        .and_modify(|first: &mut Duration| *first = at.min(*first))
+                        .or_insert(at);
                 }
             }
         }
@@ -383,7 +526,9 @@ impl Rounds {
     }
 
     fn log(&self, node: usize) -> PathBuf {
-        self.cluster.dir().join(format!("state/n{node}/data/pulsard.log"))
+        self.cluster
+            .dir()
+            .join(format!("state/n{node}/data/pulsard.log"))
     }
 }
 
@@ -392,7 +537,9 @@ fn time_of_day(line: &str) -> Option<Duration> {
     let mut parts = line.split_once('T')?.1.split_once('Z')?.0.split(':');
     let (hours, minutes, seconds) = (parts.next()?, parts.next()?, parts.next()?);
     let whole = hours.parse::<u64>().ok()? * 3600 + minutes.parse::<u64>().ok()? * 60;
-    Duration::try_from_secs_f64(seconds.parse().ok()?).ok().map(|seconds| seconds + Duration::from_secs(whole))
+    Duration::try_from_secs_f64(seconds.parse().ok()?)
+        .ok()
+        .map(|seconds| seconds + Duration::from_secs(whole))
 }
 
 /// The median and the maximum.
@@ -406,7 +553,8 @@ fn summary(mut times: Vec<Duration>) -> String {
 
 fn run(args: &Args) -> Result<u64, String> {
     if let Some(dir) = &args.logs {
-        std::fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
+        std::fs::create_dir_all(dir)
+            .map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     }
     if args.soak {
         args.check_soak()?;
@@ -415,24 +563,50 @@ fn run(args: &Args) -> Result<u64, String> {
     let mut tallies: BTreeMap<Fault, Tally> = BTreeMap::new();
     let (mut result, stuck) = std::thread::scope(|scope| {
         let watch = scope.spawn(|| rounds.watch());
-        scope.spawn(|| rounds.meanwhile(|| _ = rounds.forgives.load(Ordering::SeqCst).then(|| rounds.forgive())));
+        scope.spawn(|| {
+            rounds.meanwhile(|| {
+                _ = rounds
+                    .forgives
+                    .load(Ordering::SeqCst)
+                    .then(|| rounds.forgive())
+            })
+        });
         if args.load.contains(&Kind::Pool) {
             scope.spawn(|| rounds.trim());
         }
         // The harness panics if the cluster does not recover. The logs matter most then.
-        let play = || if args.soak { soak::play(&rounds, args, &mut tallies, &found) } else { rounds.play(args, &mut tallies) };
+        let play = || {
+            if args.soak {
+                soak::play(&rounds, args, &mut tallies, &found)
+            } else {
+                rounds.play(args, &mut tallies)
+            }
+        };
         let result = std::panic::catch_unwind(AssertUnwindSafe(play));
         rounds.is_over.store(true, Ordering::SeqCst);
-        (result.unwrap_or_else(|_| Err("the cluster does not recover".into())), watch.join().unwrap_or(1))
+        (
+            result.unwrap_or_else(|_| Err("the cluster does not recover".into())),
+            watch.join().unwrap_or(1),
+        )
     });
     println!(
         "{:8} {:>6} {:>8} {:>6} {:>20} {:>7} {:>20}",
         "fault", "rounds", "files", "lost", "stall (median/max)", "epochs", "held up by epoch"
     );
     for (fault, tally) in tallies {
-        let Tally { rounds, files, losses, stalls, epochs } = tally;
+        let Tally {
+            rounds,
+            files,
+            losses,
+            stalls,
+            epochs,
+        } = tally;
         let (fault, count) = (format!("{fault:?}").to_lowercase(), epochs.len());
-        println!("{fault:8} {rounds:6} {files:8} {losses:6} {:>20} {count:7} {:>20}", summary(stalls), summary(epochs));
+        println!(
+            "{fault:8} {rounds:6} {files:8} {losses:6} {:>20} {count:7} {:>20}",
+            summary(stalls),
+            summary(epochs)
+        );
     }
     if let Some(dir) = &args.logs {
         for node in &rounds.nodes {
@@ -454,12 +628,17 @@ fn run(args: &Args) -> Result<u64, String> {
         found += 1;
     }
     if failures > 0 {
-        result = result.and(Err(format!("{failures} calls failed on nodes that had no fault")));
+        result = result.and(Err(format!(
+            "{failures} calls failed on nodes that had no fault"
+        )));
     }
     match result {
         Err(why) if found == 0 => Err(why),
         result => {
-            result.err().iter().for_each(|why| eprintln!("rounds: {why}"));
+            result
+                .err()
+                .iter()
+                .for_each(|why| eprintln!("rounds: {why}"));
             Ok(found)
         }
     }
@@ -470,7 +649,9 @@ fn main() -> ExitCode {
     match run(&args) {
         Ok(0) => ExitCode::SUCCESS,
         Ok(found) => {
-            println!("{found} cases of lost or wrong acknowledged data, of stuck calls, or of leaks");
+            println!(
+                "{found} cases of lost or wrong acknowledged data, of stuck calls, or of leaks"
+            );
             ExitCode::from(FOUND)
         }
         Err(why) => {

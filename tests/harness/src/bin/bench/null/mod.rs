@@ -1,6 +1,7 @@
 //! Starts and ends the null server, whose speed is the ceiling for any server on `fuser`.
 //!
-//! The server is a process of its own. A process that dies while it waits for its own reply would never end.
+//! The server is a process of its own. A process that dies while it waits for its own reply would
+//! never end.
 
 mod requests;
 mod store;
@@ -12,7 +13,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// A running server. It removes its mount when its input closes, so it also cleans up after a `bench` that was killed.
+/// A running server. It removes its mount when its input closes, so it also cleans up after a
+/// `bench` that was killed.
 pub(crate) struct Server {
     child: Child,
     dir: PathBuf,
@@ -24,12 +26,24 @@ impl Server {
             let dir = tempfile::Builder::new().prefix("bench-null-").tempdir()?;
             let mut command = Command::new(std::env::current_exe()?);
             // Ctrl-C must not reach the server.
-            command.arg("--serve-null").arg(dir.path()).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
+            command
+                .arg("--serve-null")
+                .arg(dir.path())
+                .process_group(0)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
             let mut child = command.spawn()?;
-            if child.stdout.take().is_none_or(|mut ready| ready.read_exact(&mut [0]).is_err()) {
+            if child
+                .stdout
+                .take()
+                .is_none_or(|mut ready| ready.read_exact(&mut [0]).is_err())
+            {
                 return Err(io::Error::other(child.wait()?.to_string()));
             }
-            Ok(Server { child, dir: dir.keep() })
+            Ok(Server {
+                child,
+                dir: dir.keep(),
+            })
         };
         start().map_err(|e| format!("cannot start the null server: {e}"))
     }
@@ -50,7 +64,10 @@ impl Drop for Server {
 pub(crate) fn serve(dir: &Path) -> Result<(), String> {
     let serve = || -> io::Result<()> {
         let mut config = Config::default();
-        config.mount_options = vec![MountOption::FSName("null".into()), MountOption::DefaultPermissions];
+        config.mount_options = vec![
+            MountOption::FSName("null".into()),
+            MountOption::DefaultPermissions,
+        ];
         config.acl = SessionACL::All;
         let session = fuser::Session::new(requests::Null::default(), dir, &config)?;
         std::thread::spawn(move || session.run());

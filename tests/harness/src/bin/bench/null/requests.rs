@@ -1,11 +1,13 @@
-//! The replies of the null server. It lets the kernel cache everything, but it pays for the same as any server that shares its
-//! files: it sees each `open` and `close`, and writers bypass the kernel's pages.
+//! The replies of the null server. It lets the kernel cache everything, but it pays for the same as
+//! any server that shares its files: it sees each `open` and `close`, and writers bypass the
+//! kernel's pages.
 
 use super::store::{NOTHING, Store};
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo,
+    InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request,
+    TimeOrNow, WriteFlags,
 };
 use parking_lot::Mutex;
 use std::ffi::OsStr;
@@ -19,7 +21,14 @@ const LIFETIME: Duration = Duration::from_secs(86_400);
 pub(super) struct Null(Mutex<Store>);
 
 impl Null {
-    fn make(&self, parent: INodeNo, name: &OsStr, kind: FileType, mode: u32, owner: Owner) -> Result<FileAttr, Errno> {
+    fn make(
+        &self,
+        parent: INodeNo,
+        name: &OsStr,
+        kind: FileType,
+        mode: u32,
+        owner: Owner,
+    ) -> Result<FileAttr, Errno> {
         let mut store = self.0.lock();
         let ino = store.add(kind, mode, owner).attr.ino;
         store.link(ino, parent, name)
@@ -27,7 +36,11 @@ impl Null {
 }
 
 fn caching(flags: OpenFlags) -> FopenFlags {
-    if flags.acc_mode() == OpenAccMode::O_RDONLY { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::FOPEN_DIRECT_IO }
+    if flags.acc_mode() == OpenAccMode::O_RDONLY {
+        FopenFlags::FOPEN_KEEP_CACHE
+    } else {
+        FopenFlags::FOPEN_DIRECT_IO
+    }
 }
 
 fn entry(reply: ReplyEntry, result: Result<FileAttr, Errno>) {
@@ -52,7 +65,14 @@ impl fuser::Filesystem for Null {
     }
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        entry(reply, Ok(self.0.lock().find(parent, name).map_or(NOTHING, |inode| inode.attr)));
+        entry(
+            reply,
+            Ok(self
+                .0
+                .lock()
+                .find(parent, name)
+                .map_or(NOTHING, |inode| inode.attr)),
+        );
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, _lookups: u64) {
@@ -86,7 +106,9 @@ impl fuser::Filesystem for Null {
         reply: ReplyAttr,
     ) {
         let mut store = self.0.lock();
-        let Ok(inode) = store.inode(ino) else { return reply.error(Errno::ENOENT) };
+        let Ok(inode) = store.inode(ino) else {
+            return reply.error(Errno::ENOENT);
+        };
         if let Some(size) = size {
             inode.resize(size);
         }
@@ -99,8 +121,20 @@ impl fuser::Filesystem for Null {
         reply.attr(&LIFETIME, attr);
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _umask: u32, owner: Owner, reply: ReplyEntry) {
-        entry(reply, self.make(parent, name, FileType::Directory, mode, owner));
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        entry(
+            reply,
+            self.make(parent, name, FileType::Directory, mode, owner),
+        );
     }
 
     fn create(
@@ -116,7 +150,13 @@ impl fuser::Filesystem for Null {
         reply: ReplyCreate,
     ) {
         match self.make(parent, name, FileType::RegularFile, mode, owner) {
-            Ok(attr) => reply.created(&LIFETIME, &attr, Generation(0), FileHandle(0), caching(OpenFlags(flags))),
+            Ok(attr) => reply.created(
+                &LIFETIME,
+                &attr,
+                Generation(0),
+                FileHandle(0),
+                caching(OpenFlags(flags)),
+            ),
             Err(e) => reply.error(e),
         }
     }
@@ -147,7 +187,10 @@ impl fuser::Filesystem for Null {
         if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
             return reply.error(Errno::EINVAL);
         }
-        done(reply, self.0.lock().rename(parent, name, to_parent, to_name));
+        done(
+            reply,
+            self.0.lock().rename(parent, name, to_parent, to_name),
+        );
     }
 
     fn open(&self, _: &Request, _: INodeNo, flags: OpenFlags, _kill: bool, reply: ReplyOpen) {
@@ -166,7 +209,9 @@ impl fuser::Filesystem for Null {
         reply: ReplyData,
     ) {
         let mut store = self.0.lock();
-        let Ok(inode) = store.inode(ino) else { return reply.error(Errno::ENOENT) };
+        let Ok(inode) = store.inode(ino) else {
+            return reply.error(Errno::ENOENT);
+        };
         let rest = inode.data.get(offset as usize..).unwrap_or_default();
         reply.data(&rest[..rest.len().min(size as usize)]);
     }
@@ -184,7 +229,9 @@ impl fuser::Filesystem for Null {
         reply: ReplyWrite,
     ) {
         let mut store = self.0.lock();
-        let Ok(inode) = store.inode(ino) else { return reply.error(Errno::ENOENT) };
+        let Ok(inode) = store.inode(ino) else {
+            return reply.error(Errno::ENOENT);
+        };
         inode.resize(inode.attr.size.max(offset + data.len() as u64));
         inode.data[offset as usize..][..data.len()].copy_from_slice(data);
         reply.written(data.len() as u32);
@@ -199,9 +246,18 @@ impl fuser::Filesystem for Null {
         reply.ok();
     }
 
-    fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
         let mut store = self.0.lock();
-        let Ok(dir) = store.inode(ino) else { return reply.error(Errno::ENOENT) };
+        let Ok(dir) = store.inode(ino) else {
+            return reply.error(Errno::ENOENT);
+        };
         for (place, (name, ino, kind)) in dir.entries.range(offset..) {
             if reply.add(*ino, place + 1, *kind, name) {
                 break;

@@ -1,4 +1,5 @@
-//! The files of the null server, in memory. The kernel has already checked permissions, types, and whether a name exists.
+//! The files of the null server, in memory. The kernel has already checked permissions, types, and
+//! whether a name exists.
 
 use fuser::{Errno, FileAttr, FileType, INodeNo, Owner};
 use std::collections::{BTreeMap, HashMap};
@@ -30,8 +31,15 @@ pub(super) struct Store {
 
 impl Default for Store {
     fn default() -> Store {
-        let mut store = Store { inodes: HashMap::new(), last_ino: 0, last_place: 0 };
-        store.add(FileType::Directory, 0o755, Owner { uid: 0, gid: 0 }).attr.nlink = 1;
+        let mut store = Store {
+            inodes: HashMap::new(),
+            last_ino: 0,
+            last_place: 0,
+        };
+        store
+            .add(FileType::Directory, 0o755, Owner { uid: 0, gid: 0 })
+            .attr
+            .nlink = 1;
         store
     }
 }
@@ -42,10 +50,27 @@ impl Store {
     }
 
     /// Adds an inode without a name.
-    pub(super) fn add(&mut self, kind: FileType, mode: u32, Owner { uid, gid }: Owner) -> &mut Inode {
+    pub(super) fn add(
+        &mut self,
+        kind: FileType,
+        mode: u32,
+        Owner { uid, gid }: Owner,
+    ) -> &mut Inode {
         self.last_ino += 1;
-        let attr = FileAttr { ino: INodeNo(self.last_ino), kind, perm: (mode & 0o7777) as u16, uid, gid, ..NOTHING };
-        self.inodes.entry(attr.ino).or_insert(Inode { attr, data: Vec::new(), places: HashMap::new(), entries: BTreeMap::new() })
+        let attr = FileAttr {
+            ino: INodeNo(self.last_ino),
+            kind,
+            perm: (mode & 0o7777) as u16,
+            uid,
+            gid,
+            ..NOTHING
+        };
+        self.inodes.entry(attr.ino).or_insert(Inode {
+            attr,
+            data: Vec::new(),
+            places: HashMap::new(),
+            entries: BTreeMap::new(),
+        })
     }
 
     pub(super) fn find(&mut self, parent: INodeNo, name: &OsStr) -> Result<&mut Inode, Errno> {
@@ -54,7 +79,12 @@ impl Store {
         self.inode(ino)
     }
 
-    pub(super) fn link(&mut self, ino: INodeNo, parent: INodeNo, name: &OsStr) -> Result<FileAttr, Errno> {
+    pub(super) fn link(
+        &mut self,
+        ino: INodeNo,
+        parent: INodeNo,
+        name: &OsStr,
+    ) -> Result<FileAttr, Errno> {
         self.last_place += 1;
         let (place, inode) = (self.last_place, self.inode(ino)?);
         inode.attr.nlink += 1;
@@ -66,7 +96,11 @@ impl Store {
 
     fn detach(&mut self, parent: INodeNo, name: &OsStr) -> Result<INodeNo, Errno> {
         let dir = self.inode(parent)?;
-        let (_, ino, _) = dir.places.remove(name).and_then(|place| dir.entries.remove(&place)).ok_or(Errno::ENOENT)?;
+        let (_, ino, _) = dir
+            .places
+            .remove(name)
+            .and_then(|place| dir.entries.remove(&place))
+            .ok_or(Errno::ENOENT)?;
         self.inode(ino)?.attr.nlink -= 1;
         Ok(ino)
     }
@@ -78,7 +112,13 @@ impl Store {
         self.detach(parent, name).map(drop)
     }
 
-    pub(super) fn rename(&mut self, parent: INodeNo, name: &OsStr, to_parent: INodeNo, to_name: &OsStr) -> Result<(), Errno> {
+    pub(super) fn rename(
+        &mut self,
+        parent: INodeNo,
+        name: &OsStr,
+        to_parent: INodeNo,
+        to_name: &OsStr,
+    ) -> Result<(), Errno> {
         if self.find(to_parent, to_name).is_ok() {
             self.remove(to_parent, to_name)?;
         }
@@ -122,7 +162,10 @@ mod tests {
         let (mut store, root) = (Store::default(), INodeNo::ROOT);
         let [a, b, c] = ["a", "b", "c"].map(OsStr::new);
         let mut make = |parent, name| {
-            let ino = store.add(FileType::Directory, 0o755, Owner { uid: 0, gid: 0 }).attr.ino;
+            let ino = store
+                .add(FileType::Directory, 0o755, Owner { uid: 0, gid: 0 })
+                .attr
+                .ino;
             store.link(ino, parent, name).unwrap().ino
         };
         let (full, empty) = (make(root, a), make(root, b));

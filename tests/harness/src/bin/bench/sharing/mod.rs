@@ -11,16 +11,31 @@ use team::Team;
 pub(crate) const SUITES: &[Suite] = &[
     Suite::new("sharing: spool", |work| on_three_nodes(work, names::spool)),
     Suite::new("sharing: queue", |work| on_three_nodes(work, names::queue)),
-    Suite::new("sharing: mdtest", |work| on_three_nodes(work, names::mdtest)),
-    Suite::new("sharing: replace", |work| on_three_nodes(work, names::replace)),
+    Suite::new("sharing: mdtest", |work| {
+        on_three_nodes(work, names::mdtest)
+    }),
+    Suite::new("sharing: replace", |work| {
+        on_three_nodes(work, names::replace)
+    }),
     Suite::new("sharing: log", |work| on_three_nodes(work, contents::log)),
-    Suite::new("sharing: sessions", |work| on_three_nodes(work, contents::sessions)),
-    Suite::new("sharing: pages", |work| on_three_nodes(work, contents::pages)),
-    Suite::new("sharing: apart", |work| on_three_nodes(work, contents::apart)),
-    Suite::new("sharing: segments", |work| on_three_nodes(work, contents::segments)),
+    Suite::new("sharing: sessions", |work| {
+        on_three_nodes(work, contents::sessions)
+    }),
+    Suite::new("sharing: pages", |work| {
+        on_three_nodes(work, contents::pages)
+    }),
+    Suite::new("sharing: apart", |work| {
+        on_three_nodes(work, contents::apart)
+    }),
+    Suite::new("sharing: segments", |work| {
+        on_three_nodes(work, contents::segments)
+    }),
 ];
 
-fn on_three_nodes(work: &Work, job: fn(&Team) -> io::Result<Vec<Figure>>) -> io::Result<Vec<Figure>> {
+fn on_three_nodes(
+    work: &Work,
+    job: fn(&Team) -> io::Result<Vec<Figure>>,
+) -> io::Result<Vec<Figure>> {
     Team::of(work).map_or(Ok(Vec::new()), |team| job(&team))
 }
 
@@ -43,13 +58,27 @@ mod tests {
         tempfile::tempdir_in("/dev/shm").unwrap()
     }
 
-    /// Runs each suite on these three directories. Returns its name, its figures and its number of wrong results.
+    /// Runs each suite on these three directories. Returns its name, its figures and its number of
+    /// wrong results.
     fn run_all(dirs: [&Path; 3]) -> Vec<(&'static str, Vec<Figure>, u64)> {
-        let (effort, tree) = (Effort { time: Duration::from_millis(20), bytes: 3 << 20 }, SourceTree::new().unwrap());
-        let place = Place { label: "local".into(), dirs: dirs.map(Path::to_owned).into(), meters: None };
+        let (effort, tree) = (
+            Effort {
+                time: Duration::from_millis(20),
+                bytes: 3 << 20,
+            },
+            SourceTree::new().unwrap(),
+        );
+        let place = Place {
+            label: "local".into(),
+            dirs: dirs.map(Path::to_owned).into(),
+            meters: None,
+        };
         let run = |suite: &Suite| {
             let work = Work::new(&place, 0, effort, &tree).unwrap();
-            work.other.iter().chain(&work.third).for_each(|dir| std::fs::create_dir_all(dir).unwrap());
+            work.other
+                .iter()
+                .chain(&work.third)
+                .for_each(|dir| std::fs::create_dir_all(dir).unwrap());
             let figures = (suite.run)(&work).unwrap_or_else(|e| panic!("{}: {e}", suite.name));
             (suite.name, figures, work.wrong.lock().values().sum())
         };
@@ -61,7 +90,10 @@ mod tests {
         let dir = in_memory();
         for (suite, figures, wrong) in run_all([dir.path(); 3]) {
             assert_eq!(wrong, 0, "{suite}");
-            assert!(figures[0].value > 0.0 && figures[0].longest_ms.is_some(), "{suite}");
+            assert!(
+                figures[0].value > 0.0 && figures[0].longest_ms.is_some(),
+                "{suite}"
+            );
         }
     }
 

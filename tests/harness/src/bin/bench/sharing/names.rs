@@ -18,7 +18,9 @@ fn name(role: usize, number: u64) -> String {
 }
 
 fn list(dir: &Path) -> io::Result<Vec<String>> {
-    fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    fs::read_dir(dir)?
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect()
 }
 
 fn save(draft: &Path, path: &Path, contents: &[u8]) -> io::Result<()> {
@@ -26,8 +28,8 @@ fn save(draft: &Path, path: &Path, contents: &[u8]) -> io::Result<()> {
     fs::rename(draft, path)
 }
 
-/// Two nodes upload files of 16 KiB into one directory, and each removes its oldest. The third node lists the directory, asks for
-/// the attributes of the five newest files, and reads one.
+/// Two nodes upload files of 16 KiB into one directory, and each removes its oldest. The third node
+/// lists the directory, asks for the attributes of the five newest files, and reads one.
 pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
     const UPLOAD: &str = "spool: two nodes upload";
     const LIST: &str = "spool: the third lists";
@@ -36,12 +38,15 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
     const KEPT: u64 = 100;
     let noise = random(16 << 10, 11);
     team.prepare(|role, dir| {
-        let mut names = (0..KEPT).filter(|_| role != WATCHER).map(|number| name(role, number));
+        let mut names = (0..KEPT)
+            .filter(|_| role != WATCHER)
+            .map(|number| name(role, number));
         names.try_for_each(|name| fs::write(dir.join(&name), stamped(&noise, &name)))
     })?;
     let upload = |program: &mut Program, step| {
         let [oldest, new] = [step, step + KEPT].map(|number| name(program.role, number));
-        let [oldest, draft, path] = [&oldest, &format!(".{new}"), &new].map(|name| program.path(name));
+        let [oldest, draft, path] =
+            [&oldest, &format!(".{new}"), &new].map(|name| program.path(name));
         let contents = stamped(&noise, new);
         program.step(UPLOAD, || save(&draft, &path, &contents))?;
         program.also(UPLOAD, || fs::remove_file(oldest))
@@ -50,26 +55,46 @@ pub(super) fn spool(team: &Team) -> io::Result<Vec<Figure>> {
         let dir = program.path("");
         let mut names = program.step(LIST, || list(&dir))?;
         names.retain(|name| !name.starts_with('.'));
-        names.sort_by_cached_key(|name| name.split_once('-').and_then(|(_, number)| number.parse::<u64>().ok()));
+        names.sort_by_cached_key(|name| {
+            name.split_once('-')
+                .and_then(|(_, number)| number.parse::<u64>().ok())
+        });
         for name in names.iter().rev().take(5) {
             let found = unless_gone(program.also(LIST, || Ok(stat(&dir.join(name))?)))?;
-            verify(found.is_none_or(|found| found.st_size as usize == noise.len()), "an upload had a wrong size")?;
+            verify(
+                found.is_none_or(|found| found.st_size as usize == noise.len()),
+                "an upload had a wrong size",
+            )?;
         }
-        let Some(newest) = names.last() else { return Ok(()) };
+        let Some(newest) = names.last() else {
+            return Ok(());
+        };
         let read = unless_gone(program.also(LIST, || fs::read(dir.join(newest))))?;
-        verify(read.is_none_or(|read| read == stamped(&noise, newest)), "an upload had wrong contents")
+        verify(
+            read.is_none_or(|read| read == stamped(&noise, newest)),
+            "an upload had wrong contents",
+        )
     };
     let timed = team.run(NODES, |program| match program.role {
         WATCHER => program.repeat(u64::MAX, watch),
         _ => program.repeat(u64::MAX, upload),
     })?;
-    team.judge(list(team.dir(WATCHER)).and_then(|names| verify(names.len() as u64 == 2 * KEPT, "the last listing was wrong")))?;
-    let median = timed.calls(LIST).map(|calls| Figure::new("spool: its median listing", calls.median_ms(), Unit::Milliseconds));
+    team.judge(
+        list(team.dir(WATCHER))
+            .and_then(|names| verify(names.len() as u64 == 2 * KEPT, "the last listing was wrong")),
+    )?;
+    let median = timed.calls(LIST).map(|calls| {
+        Figure::new(
+            "spool: its median listing",
+            calls.median_ms(),
+            Unit::Milliseconds,
+        )
+    });
     Ok(timed.rates([UPLOAD, LIST]).chain(median).collect())
 }
 
-/// A maildir as a work queue. Each node delivers a message of 2 KiB with `fsync`. It then claims any message by `rename`, reads it
-/// and removes it.
+/// A maildir as a work queue. Each node delivers a message of 2 KiB with `fsync`. It then claims
+/// any message by `rename`, reads it and removes it.
 pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
     const JOB: &str = "queue: deliver a message, and take one";
     /// Each node begins with this many messages in the queue.
@@ -80,7 +105,11 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
     const CLAIMS_MAX: usize = 20;
     let (noise, waiting) = (random(2 << 10, 12), Mutex::new(BTreeSet::new()));
     let deliver = |dir: &Path, name: String| {
-        let (draft, contents, path) = (dir.join("tmp").join(&name), stamped(&noise, &name), dir.join("new").join(&name));
+        let (draft, contents, path) = (
+            dir.join("tmp").join(&name),
+            stamped(&noise, &name),
+            dir.join("new").join(&name),
+        );
         let mut file = File::create_new(&draft)?;
         file.write_all(&contents)?;
         file.sync_all()?;
@@ -99,37 +128,53 @@ pub(super) fn queue(team: &Team) -> io::Result<Vec<Figure>> {
             let Some(name) = candidates.pop() else { break };
             let claimed = program.path(format!("cur/{name}:{}", program.role));
             if unless_gone(program.also(JOB, || fs::rename(new.join(&name), &claimed)))?.is_some() {
-                verify(waiting.lock().remove(&name), "two nodes claimed one message")?;
+                verify(
+                    waiting.lock().remove(&name),
+                    "two nodes claimed one message",
+                )?;
                 let read = program.also(JOB, || fs::read(&claimed))?;
                 program.also(JOB, || fs::remove_file(&claimed))?;
-                return verify(read == stamped(&noise, name), "a message had wrong contents");
+                return verify(
+                    read == stamped(&noise, name),
+                    "a message had wrong contents",
+                );
             }
         }
         Ok(())
     };
     team.prepare(|role, dir| {
-        ["tmp", "new", "cur"].iter().try_for_each(|part| fs::create_dir_all(dir.join(part)))?;
+        ["tmp", "new", "cur"]
+            .iter()
+            .try_for_each(|part| fs::create_dir_all(dir.join(part)))?;
         (0..BACKLOG).try_for_each(|number| deliver(dir, name(role, number)))
     })?;
-    let figures = team.metered(JOB, ("queue: hand-overs for each message", HAND_OVERS), |program| {
-        let (dir, mut candidates) = (program.path(""), Vec::new());
-        program.repeat(u64::MAX, |program, step| {
-            let name = name(program.role, BACKLOG + step);
-            program.step(JOB, || deliver(&dir, name))?;
-            take(program, &mut candidates)
-        })
-    })?;
+    let figures = team.metered(
+        JOB,
+        ("queue: hand-overs for each message", HAND_OVERS),
+        |program| {
+            let (dir, mut candidates) = (program.path(""), Vec::new());
+            program.repeat(u64::MAX, |program, step| {
+                let name = name(program.role, BACKLOG + step);
+                program.step(JOB, || deliver(&dir, name))?;
+                take(program, &mut candidates)
+            })
+        },
+    )?;
     let left = list(&team.dir(0).join("new")).map(BTreeSet::from_iter);
-    team.judge(left.and_then(|left| verify(left == *waiting.lock(), "the last listing was wrong")))?;
+    team.judge(
+        left.and_then(|left| verify(left == *waiting.lock(), "the last listing was wrong")),
+    )?;
     Ok(figures)
 }
 
-/// All nodes create empty files in one directory, as mdtest does. Each node then asks for the attributes of one neighbour's files,
-/// and removes those of the other.
+/// All nodes create empty files in one directory, as mdtest does. Each node then asks for the
+/// attributes of one neighbour's files, and removes those of the other.
 pub(super) fn mdtest(team: &Team) -> io::Result<Vec<Figure>> {
     type Call = fn(&Path) -> io::Result<()>;
     const PHASES: [(&str, Call); NODES] = [
-        ("mdtest: create in one directory", |path| File::create_new(path).map(drop)),
+        ("mdtest: create in one directory", |path| {
+            File::create_new(path).map(drop)
+        }),
         ("mdtest: stat", |path| Ok(stat(path).map(drop)?)),
         ("mdtest: remove", |path| fs::remove_file(path)),
     ];
@@ -137,11 +182,18 @@ pub(super) fn mdtest(team: &Team) -> io::Result<Vec<Figure>> {
     for (phase, (job, call)) in PHASES.into_iter().enumerate() {
         let timed = team.run(NODES, |program| {
             let maker = (program.role + phase) % NODES;
-            program.repeat(if phase == 0 { u64::MAX } else { made[maker].load(Relaxed) }, |program, step| {
-                let path = program.path(name(maker, step));
-                made[maker].fetch_max(step + 1, Relaxed);
-                program.step(job, || call(&path))
-            })
+            program.repeat(
+                if phase == 0 {
+                    u64::MAX
+                } else {
+                    made[maker].load(Relaxed)
+                },
+                |program, step| {
+                    let path = program.path(name(maker, step));
+                    made[maker].fetch_max(step + 1, Relaxed);
+                    program.step(job, || call(&path))
+                },
+            )
         })?;
         figures.extend(timed.rates([job]));
     }
@@ -154,12 +206,21 @@ pub(super) fn replace(team: &Team) -> io::Result<Vec<Figure>> {
     const READ: &str = "replace: the third reads it";
     const READER: usize = 2;
     let contents = random(1 << 10, 13);
-    team.prepare(|role, dir| if role == 0 { fs::write(dir.join("state"), &contents) } else { Ok(()) })?;
+    team.prepare(|role, dir| {
+        if role == 0 {
+            fs::write(dir.join("state"), &contents)
+        } else {
+            Ok(())
+        }
+    })?;
     let timed = team.run(NODES, |program| {
         let path = program.path("state");
         program.repeat(u64::MAX, |program, step| {
             if program.role == READER {
-                return verify(program.step(READ, || fs::read(&path))? == contents, "the file had wrong contents");
+                return verify(
+                    program.step(READ, || fs::read(&path))? == contents,
+                    "the file had wrong contents",
+                );
             }
             let draft = program.path(name(program.role, step));
             program.step(SAVE, || save(&draft, &path, &contents))

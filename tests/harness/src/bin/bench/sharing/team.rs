@@ -1,6 +1,7 @@
 //! Runs the programs of a job on three nodes at once, and collects their calls.
 //!
-//! A wrong result ends only its step, because some file systems promise no coherence. All other errors end the run.
+//! A wrong result ends only its step, because some file systems promise no coherence. All other
+//! errors end the run.
 
 use crate::calls::Calls;
 use crate::jobs::{Figure, Unit, Work, at_once};
@@ -21,7 +22,8 @@ pub(super) struct Team<'a> {
     dirs: [PathBuf; NODES],
 }
 
-/// One program of a job. Programs with the roles 0, 1 and 2 run on different nodes, and role 3 runs beside role 0.
+/// One program of a job. Programs with the roles 0, 1 and 2 run on different nodes, and role 3 runs
+/// beside role 0.
 pub(super) struct Program<'a> {
     pub(super) role: usize,
     pub(super) prng: Prng,
@@ -35,7 +37,11 @@ pub(super) struct Timed(BTreeMap<&'static str, Calls>);
 
 /// Fails with a wrong result, unless the condition holds.
 pub(super) fn verify(holds: bool, otherwise: &str) -> io::Result<()> {
-    if holds { Ok(()) } else { Err(io::Error::new(ErrorKind::InvalidData, otherwise)) }
+    if holds {
+        Ok(())
+    } else {
+        Err(io::Error::new(ErrorKind::InvalidData, otherwise))
+    }
 }
 
 /// Returns `None` if another node has taken the file away first.
@@ -47,7 +53,10 @@ pub(super) fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn is_gone(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle)
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle
+    )
 }
 
 impl<'a> Team<'a> {
@@ -63,14 +72,29 @@ impl<'a> Team<'a> {
     }
 
     /// Lets each node make its part of the files. The job must not pay for their write-back.
-    pub(super) fn prepare(&self, make: impl Fn(usize, &Path) -> io::Result<()> + Sync) -> io::Result<()> {
+    pub(super) fn prepare(
+        &self,
+        make: impl Fn(usize, &Path) -> io::Result<()> + Sync,
+    ) -> io::Result<()> {
         at_once(NODES, |role| make(role, self.dir(role)))?;
-        self.dirs.iter().try_for_each(|dir| Ok(nix::unistd::syncfs(File::open(dir)?)?))
+        self.dirs
+            .iter()
+            .try_for_each(|dir| Ok(nix::unistd::syncfs(File::open(dir)?)?))
     }
 
-    pub(super) fn run(&self, roles: usize, body: impl Fn(&mut Program) -> io::Result<()> + Sync) -> io::Result<Timed> {
+    pub(super) fn run(
+        &self,
+        roles: usize,
+        body: impl Fn(&mut Program) -> io::Result<()> + Sync,
+    ) -> io::Result<Timed> {
         let programs = at_once(roles, |role| {
-            let mut program = Program { role, prng: Prng::new(role as u64), team: self, begun: clock(), jobs: BTreeMap::new() };
+            let mut program = Program {
+                role,
+                prng: Prng::new(role as u64),
+                team: self,
+                begun: clock(),
+                jobs: BTreeMap::new(),
+            };
             self.judge(body(&mut program)).map(|()| program.jobs)
         })?;
         let mut all = BTreeMap::new();
@@ -84,7 +108,10 @@ impl<'a> Team<'a> {
     /// Records an error that an old cache can explain, and returns any other.
     pub(super) fn judge(&self, result: io::Result<()>) -> io::Result<()> {
         match result {
-            Err(e) if is_gone(&e) || matches!(e.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {
+            Err(e)
+                if is_gone(&e)
+                    || matches!(e.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) =>
+            {
                 *self.work.wrong.lock().entry(e.to_string()).or_default() += 1;
                 Ok(())
             }
@@ -92,17 +119,27 @@ impl<'a> Team<'a> {
         }
     }
 
-    /// Runs programs, and returns the rate of `job`. If the file system has meters, `count` is a meter's growth for each step.
+    /// Runs programs, and returns the rate of `job`. If the file system has meters, `count` is a
+    /// meter's growth for each step.
     pub(super) fn metered(
         &self,
         job: &'static str,
         (count, meter): (&'static str, Meter),
         body: impl Fn(&mut Program) -> io::Result<()> + Sync,
     ) -> io::Result<Vec<Figure>> {
-        let read = || self.work.meters.map(|meters| meters.count(meter)).transpose();
+        let read = || {
+            self.work
+                .meters
+                .map(|meters| meters.count(meter))
+                .transpose()
+        };
         let (before, timed, after) = (read()?, self.run(NODES, body)?, read()?);
-        let each = |(before, after): (u64, u64)| after.saturating_sub(before) as f64 / timed.steps(job).max(1) as f64;
-        let counted = before.zip(after).map(|counts| Figure::new(count, each(counts), Unit::Count));
+        let each = |(before, after): (u64, u64)| {
+            after.saturating_sub(before) as f64 / timed.steps(job).max(1) as f64
+        };
+        let counted = before
+            .zip(after)
+            .map(|counts| Figure::new(count, each(counts), Unit::Count));
         Ok(timed.rates([job]).chain(counted).collect())
     }
 }
@@ -113,23 +150,39 @@ impl Program<'_> {
     }
 
     /// Repeats a step until the time is up, at least once and at most `most` times.
-    pub(super) fn repeat(&mut self, most: u64, mut step: impl FnMut(&mut Self, u64) -> io::Result<()>) -> io::Result<()> {
+    pub(super) fn repeat(
+        &mut self,
+        most: u64,
+        mut step: impl FnMut(&mut Self, u64) -> io::Result<()>,
+    ) -> io::Result<()> {
         let end = self.begun + self.team.work.effort.time;
-        (0..most).take_while(|done| *done == 0 || clock() < end).try_for_each(|done| self.team.judge(step(self, done)))
+        (0..most)
+            .take_while(|done| *done == 0 || clock() < end)
+            .try_for_each(|done| self.team.judge(step(self, done)))
     }
 
     /// See [`Calls::step`].
-    pub(super) fn step<T>(&mut self, job: &'static str, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub(super) fn step<T>(
+        &mut self,
+        job: &'static str,
+        call: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         named(job, self.calls(job).step(call))
     }
 
     /// See [`Calls::also`].
-    pub(super) fn also<T>(&mut self, job: &'static str, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub(super) fn also<T>(
+        &mut self,
+        job: &'static str,
+        call: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         named(job, self.calls(job).also(call))
     }
 
     fn calls(&mut self, job: &'static str) -> &mut Calls {
-        self.jobs.entry(job).or_insert_with(|| Calls::since(self.begun))
+        self.jobs
+            .entry(job)
+            .or_insert_with(|| Calls::since(self.begun))
     }
 }
 
@@ -147,7 +200,11 @@ impl Timed {
         self.calls(job).map_or(0, Calls::steps)
     }
 
-    pub(super) fn rates<const N: usize>(&self, jobs: [&'static str; N]) -> impl Iterator<Item = Figure> {
-        jobs.into_iter().filter_map(|job| Some(Figure::rate(job, self.calls(job)?)))
+    pub(super) fn rates<const N: usize>(
+        &self,
+        jobs: [&'static str; N],
+    ) -> impl Iterator<Item = Figure> {
+        jobs.into_iter()
+            .filter_map(|job| Some(Figure::rate(job, self.calls(job)?)))
     }
 }
